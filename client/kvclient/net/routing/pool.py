@@ -1,5 +1,10 @@
 """The connection pool: one connection to each node of the cluster, maintained in the background.
 
+Suppose that a client is given one seed address of a cluster of three nodes. `open` dials the seed, whose handshake
+reply (WELCOME) has the routing table, and then dials the other two. From then on, one task for each address keeps its
+connection open (`_reconnect_loop`), and one more task checks all connections every `TICK_S` (`_monitor`). A call takes
+its connection, or *link*, from `router`, and waits in the pool only if that has none for it.
+
 The pool reconnects with jittered exponential backoff (0.05 to 2 seconds), follows changes of the routing table, and
 probes nodes that are not serving. An idle client that still has a usable node waits up to 30 seconds longer, so that
 thousands of them do not reconnect at once (R129). If a node closes an idle connection to make room for another client,
@@ -91,57 +96,67 @@ class ConnectionPool:
     def __init__(self, seeds: Seeds, connect_timeout_s: float, credentials: Credentials, outage: Outage) -> None:
         self.seeds = seeds
         self._credentials = credentials
-        self.outage = outage
+        self._connect_timeout_s = connect_timeout_s
+        self._dial_s = min(connect_timeout_s, DIAL_S)
         self.loop = asyncio.get_running_loop()
+        self.outage = outage
         self.stalls = outage.stalls = Stalls(self.loop.time)
         self.stalls.expect_tick(0.0)  # the start of `_monitor`
+
+        # The cluster and the connections
+        self.router: Router
+        """Chooses the connection for each request. It exists once `open` has returned."""
+        self._router: Router | None = None  # the same, for code that also runs before any node has connected
+        self._identity = ClusterIdentity()
+        self._clock_offset_ms = inf
+        """The clock estimate with which the latest connection began."""
         self.direct: DirectPool | None = None
         """For a sync client, the connections on which its calling threads do their own I/O."""
+        self._lanes: list[NodeConnection] = []  # second connections, for large values or to test a silent node
+        self._redialled: set[NodeConnection] = set()
+        """The silent connections whose nodes have been dialled again."""
+        self._reconnect_tasks: dict[Address, asyncio.Task[None]] = {}
+        self._last_attempts: dict[Address, NotConnected | None] = {}
+        """The result of the latest connection attempt to each address: its error, or None if it succeeded."""
+        self._has_usable_node = False
+        self._changed: asyncio.Future[None] = self.loop.create_future()  # see `_next_change`
+        self._waiters = 0
+        """Number of calls that are waiting for a connection."""
+
+        # An idle client
+        self._activity = Activity(self.loop, self.stalls, on_active=self._notify_waiters)
+        self.idle_closed: dict[str, NodeConnection] = {}
+        """Connections that a node closed as idle, by node name. They are reopened when there is a request to send."""
+        self._demand: asyncio.Future[None] = self.loop.create_future()  # resolves when there is such a request
+        self._postponed: set[Address] = set()
+        """The addresses whose reconnection was delayed because the client was idle.
+
+        An address is removed once its connection attempt has succeeded or failed.
+        """
+
+        # Callbacks, which the rest of the client sets after `open`
         self.on_routes: dict[Callable[[], None], None] = {}
         """Functions to call whenever the routes have been recomputed. A dictionary keeps their order deterministic."""
         self.on_new_cluster: Callable[[], None] = lambda: None
         """Called when another cluster has taken the place of the known one, before any request goes to it (R154)."""
         self.on_time_step: Callable[[], None] = lambda: None
         """Called when cluster time may have stepped forward (R234)."""
-        self._clock_offset_ms = inf
-        """The clock estimate with which the latest connection began."""
         self.before_close: Callable[[], Awaitable[None]] | None = None
         """Awaited at the start of `close`. It can still send requests, but cannot start background tasks."""
         self.has_leases: Callable[[], bool] = lambda: False
         """Returns whether `before_close` has anything to do."""
-        self._identity = ClusterIdentity()
-        self.router: Router
-        """Chooses the connection for each request. It exists once `open` has returned."""
-        self._router: Router | None = None
-        self._lanes: list[NodeConnection] = []
-        self._redialled: set[NodeConnection] = set()
-        """The silent connections whose nodes have been dialled again."""
-        self.is_closed = False
-        self.idle_closed: dict[str, NodeConnection] = {}
-        """Connections that a node closed as idle, by node name. They are reopened when there is a request to send."""
-        self._activity = Activity(self.loop, self.stalls, self._notify_waiters)
-        self._postponed: set[Address] = set()
-        """The addresses whose reconnection was delayed because the client was idle.
 
-        An address is removed once its connection attempt has succeeded or failed.
-        """
-        self._has_usable_node = False
-        self._woken: asyncio.Future[None] = self.loop.create_future()
-        self._waiters = 0
-        """Number of calls that are waiting for a connection."""
-        self._connect_timeout_s = connect_timeout_s
-        self._dial_s = min(connect_timeout_s, DIAL_S)
+        # Background tasks and closing
         self._tasks: dict[asyncio.Task[None], None] = {}
         """The background tasks. Unlike a set, a dictionary keeps the order of their cancellation deterministic."""
-        self._cancel_loop_hook = loop_end.register(loop_end.Hook(self.close, self._abort, self._needs_loop))
-        self._is_closing = False
+        self._is_closing = False  # set at the start of `close`, whereas `is_closed` is set after `before_close`
+        self.is_closed = False
         self._closer: asyncio.Task[None] | None = None
         """The task that completes a cancelled `close`."""
-        self._owner_reference: object = None
-        self._reconnect_tasks: dict[Address, asyncio.Task[None]] = {}
-        self._failures: dict[Address, NotConnected | None] = {}
-        """Error of the latest connection attempt to each address; None if it succeeded."""
-        self._changed: asyncio.Future[None] = self.loop.create_future()
+        self._owner_reference: object = (
+            None  # the weak reference of `new_owner`, whose callback runs only if it is kept
+        )
+        self._cancel_loop_hook = loop_end.register(loop_end.Hook(self.close, self._abort, self._needs_loop))
 
     @property
     def table(self) -> Table:
@@ -201,27 +216,35 @@ class ConnectionPool:
         seeds = self.seeds.addresses
         until_s = self.loop.time() + self._connect_timeout_s + LATE_S
         while self._router is None and (left_s := until_s - self.loop.time()) > 0:
-            failures = [self._failures.get(address) for address in seeds]
-            if all(failure is not None and not (keep_trying and failure.retryable) for failure in failures):
+            failures = [self._last_attempts.get(address) for address in seeds]
+            may_connect = any(failure is None or (keep_trying and failure.retryable) for failure in failures)
+            if not may_connect:
                 break
             await self.wait_for_change(left_s)
         if self._router is None:
-            failures = [self._failures.get(address) or NotConnected(f"{address} did not respond") for address in seeds]
-            error = NotConnected("; ".join(map(str, failures)))
-            error.all_refused = all(failure is not None and failure.all_refused for failure in failures)
-            # A refusal is the server's answer, however late the client has read it.
-            is_refused = error.all_refused or not any(failure is not None and failure.retryable for failure in failures)
-            raise error if is_refused else self.stalls.explain(error)
+            raise self._error_of_seeds()
         until_s = self.loop.time() + warm_up_s
         others = {address for address in self.table.addresses if address in self._reconnect_tasks}
         while not self._is_warm(others) and (left_s := until_s - self.loop.time()) > 0:
             await self.wait_for_change(left_s)
 
+    def _error_of_seeds(self) -> NotConnected:
+        """Return the error of an `open` that has reached no seed, with the last failure of each."""
+        failures = [
+            self._last_attempts.get(address) or NotConnected(f"{address} did not respond")
+            for address in self.seeds.addresses
+        ]
+        error = NotConnected("; ".join(map(str, failures)))
+        error.all_refused = all(failure.all_refused for failure in failures)
+        # A stall of the client can explain a timeout. A refusal is the server's answer, however late it was read.
+        is_refused = error.all_refused or not any(failure.retryable for failure in failures)
+        return error if is_refused else self.stalls.explain(error)
+
     def _is_warm(self, addresses: set[Address]) -> bool:
         """Return whether `open` has no reason to wait any longer for the nodes at `addresses`."""
         if not self._has_usable_node:
             return False  # the table comes from a node that is not serving, whose cluster file may be wrong (R154)
-        return addresses.issubset(self._failures)
+        return addresses.issubset(self._last_attempts)  # each has been tried once, with or without success
 
     def use_direct_connections(self) -> None:
         """Let the threads of a sync client send requests on sockets of their own, bypassing the event loop.
@@ -284,13 +307,16 @@ class ConnectionPool:
     def wake(self) -> None:
         """Start the connection attempts that were postponed while the client was idle, because it now has a request."""
         self._activity.note_request()
-        if not self._woken.done():
-            self._woken.set_result(None)
-            if self.idle_closed:  # the nodes were not unreachable, but were not tried
+        if not self._demand.done():
+            self._demand.set_result(None)
+            # While the client was idle, it did not try to reach these nodes. That time must not count as an outage, or
+            # `fail_fast_after` would fail the first call.
+            if self.idle_closed:
                 self.outage.end()
                 self._update_outage()
 
     async def _next_change(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` until a connection changes state, or the client stops being idle."""
         if self._changed.done():
             self._changed = self.loop.create_future()
         await asyncio.wait((self._changed,), timeout=timeout_s)
@@ -307,19 +333,21 @@ class ConnectionPool:
             self._reconnect_tasks[address] = self.start(self._reconnect_loop(address))
 
     async def _reconnect_loop(self, address: Address) -> None:
+        """Connect to `address` whenever it has no connection, as long as it belongs to a seed or a member."""
         backoff_s = RECONNECT_MIN_S
         while self._router is None or address in self.seeds.addresses or address in self.table.addresses:
-            connected_at = self.loop.time()
+            began_s = self.loop.time()
             ended = None
             with self._reporting_errors():
                 ended = await self._stay_connected(address)
             if self.is_closed:  # a reported exception may have replaced the cancellation
                 return
-            if ended is not None and ended.goodbye_code == codes.IDLE:
+            if ended is not None and ended.goodbye_code == codes.IDLE:  # the node needs the room for another client
                 await self._wait_for_demand(address, ended)
                 backoff_s = RECONNECT_MIN_S
                 continue
-            if self.loop.time() - connected_at >= STEADY_S + self._dial_s:
+            # Dialling can take `_dial_s`, and an attempt that timed out must not pass for a steady connection.
+            if self.loop.time() - began_s >= STEADY_S + self._dial_s:
                 backoff_s = RECONNECT_MIN_S
             await asyncio.sleep(backoff_s * (0.5 + runtime.fraction() / 2))
             await self._pause_while_idle(address)
@@ -334,13 +362,13 @@ class ConnectionPool:
         try:
             link = await dial(address, cluster_name, self._credentials, self._dial_s, self.on_change)
         except NotConnected as error:
-            self._report(address, error)
+            self._note_attempt(address, error)
             return None
         try:
             self._adopt(link)
-            self._report(address, None)
+            self._note_attempt(address, None)
             active = self.links[link.name]
-            if active is not link:  # already connected to this node through another address
+            if active is not link:  # the node has two addresses; this task stands by until the other connection ends
                 link.close("already connected to this node")
             _log.info("connected to %s at %s", link.name, address)
             await asyncio.wait((active.lost,))
@@ -348,7 +376,7 @@ class ConnectionPool:
             return active
         except NotConnected as error:  # its routing table is invalid, or that of another cluster
             error.retryable = False
-            self._report(address, error)
+            self._note_attempt(address, error)
             return None
         finally:
             link.close("the client no longer needs this connection")
@@ -356,9 +384,9 @@ class ConnectionPool:
                 del self.links[link.name]
                 self.on_change()
 
-    def _report(self, address: Address, failure: NotConnected | None) -> None:
+    def _note_attempt(self, address: Address, failure: NotConnected | None) -> None:
         """Record the result of a connection attempt; `failure` is None on success."""
-        self._failures[address] = failure
+        self._last_attempts[address] = failure
         self._postponed.discard(address)
         if failure is None:
             self.outage.failures.pop(address, None)
@@ -378,15 +406,15 @@ class ConnectionPool:
             await self._next_change(left_s)
 
     async def _wait_for_demand(self, address: Address, ended: NodeConnection) -> None:
-        """Wait until the client has a request to send."""
-        if self._waiters:
+        """Wait until the client has a request to send. `ended` is the connection that the node closed as idle."""
+        if self._waiters:  # a call is already waiting
             return
-        if self._woken.done():
-            self._woken = self.loop.create_future()
+        if self._demand.done():
+            self._demand = self.loop.create_future()
         self.idle_closed[ended.name] = ended
         self._postponed.add(address)
         try:
-            await asyncio.wait((self._woken,))
+            await asyncio.wait((self._demand,))
         finally:
             self.idle_closed.pop(ended.name, None)
 
@@ -394,13 +422,14 @@ class ConnectionPool:
 
     def _adopt(self, link: NodeConnection) -> None:
         """Start using a new connection and its node's routing table. Raises NotConnected if the table is invalid."""
-        if self._router is None:
-            table = Table(link.welcomed.result())
+        welcome = link.welcomed.result()
+        if self._router is None:  # this is the client's first connection
+            table = Table(welcome)
             zone = self._credentials.hello_fields.get("zone")
             self.router = self._router = ZoneRouter(table, zone) if zone else Router(table)
         if isinstance(self._router, ZoneRouter):
             link.on_contended = self._router.note_contended
-        self._recognize(link, link.welcomed.result())
+        self._recognize(link, welcome)
         self.links.setdefault(link.name, link)
         self._activity.end_rest()  # the next rest includes this connection
         link.on_welcome = partial(self._on_welcome, link)
@@ -411,30 +440,32 @@ class ConnectionPool:
         if link.clock.offset_ms > self._clock_offset_ms + TIME_STEP_MS:  # the client missed the announcement
             self._note_time_step()
         self._clock_offset_ms = link.clock.offset_ms
-        self._adopt_table(link.welcomed.result())
-        del link.welcomed.result()["preference"]  # it would be most of a connection's memory
+        self._adopt_table(welcome)
+        del welcome["preference"]  # the table has these lists, and a copy would be most of a connection's memory
 
     def _note_time_step(self) -> None:
-        self.on_time_step()  # it is set only after the first connections have opened
+        """Call the current `on_time_step`. The first connections open before it is set, so they cannot hold it."""
+        self.on_time_step()
 
-    def _on_welcome(self, link: NodeConnection, stats: dict[str, Any]) -> None:
-        self._recognize(link, stats)
-        self._adopt_table(stats)
+    def _on_welcome(self, link: NodeConnection, welcome: dict[str, Any]) -> None:
+        """Handle a WELCOME that a node sends on an open connection, for example because it has started to serve."""
+        self._recognize(link, welcome)
+        self._adopt_table(welcome)
 
-    def _recognize(self, link: NodeConnection, stats: dict[str, Any]) -> None:
-        """Check that a node's handshake reply (`stats`) comes from the client's cluster, and record its node ids.
+    def _recognize(self, link: NodeConnection, welcome: dict[str, Any]) -> None:
+        """Check that a node's handshake reply comes from the client's cluster, and record its node ids.
 
         If it comes from another cluster with the same name, switch to that cluster if `should_move` allows it, and
         otherwise raise NotConnected (R154).
         """
-        if self._identity.is_foreign(stats):
+        if self._identity.is_foreign(welcome):
             others = [other for other in self.links.values() if other is not link]
             if not should_move(link, others):
                 raise NotConnected(
                     f"{link.name} at {link.address} belongs to another cluster with the name {self.table.cluster!r};"
                     " stop the nodes of the cluster that is no longer in use"
                 )
-            self.router.table = Table(stats, self._identity.era + 1)
+            self.router.table = Table(welcome, self._identity.era + 1)
             self._identity.forget()
             _log.warning("cluster %r was replaced, as by a restore; using the new one", self.table.cluster)
             for other in others:
@@ -442,10 +473,10 @@ class ConnectionPool:
             self.on_new_cluster()
             for other in others:
                 other.close("the cluster was replaced")
-        self._identity.learn(stats)
+        self._identity.learn(welcome)
 
-    def _adopt_table(self, stats: dict[str, Any]) -> None:
-        """Adopt the routing table in the fields `stats` of a node's WELCOME message, unless the table is outdated.
+    def _adopt_table(self, welcome: dict[str, Any]) -> None:
+        """Adopt the routing table in a node's WELCOME message, unless the table is outdated.
 
         A node that is not serving may have a wrong cluster file, so its table of the current epoch is ignored until it
         serves and sends the table again (R154). Nodes of release 0.4 do not repeat it then, so they are exempt.
@@ -453,8 +484,8 @@ class ConnectionPool:
         The connection to a node that has left stays open until its pending requests have completed. Raises NotConnected
         if the table is invalid.
         """
-        table = Table(stats, self._identity.era)
-        will_repeat = not stats["serving"] and stats.get("version", 1) >= MIN_VERSION_NODE_IDS
+        table = Table(welcome, self._identity.era)
+        will_repeat = not welcome["serving"] and welcome.get("version", 1) >= MIN_VERSION_NODE_IDS
         if table.epoch > self.table.epoch or (table.epoch == self.table.epoch and not will_repeat):
             self.router.table = table
         self.on_change()
@@ -474,6 +505,7 @@ class ConnectionPool:
         self._notify_waiters()
 
     def _update_outage(self) -> None:
+        """Record whether any node is usable, and otherwise since when none has been, for `fail_fast_after`."""
         links = self.links.values()
         self._has_usable_node = any(link.is_usable for link in links)
         is_suspicious = any(link.health.is_suspect for link in links)
@@ -516,22 +548,25 @@ class ConnectionPool:
             ticks += 1
             with self._reporting_errors():
                 self._tick(ticks)
+            # A client without requests pauses the checks, unless a temporary route still has to expire.
             if self._router is not None and not self._router.needs_ticks:
                 await self._activity.rest(self.links.values())
 
     def _tick(self, ticks: int) -> None:
+        """Run periodic check number `ticks`."""
         if self._router is not None:
             self._router.tick()
         if self.direct is not None:
             self.direct.tick()
-        is_used = any([link.requests.was_used() for link in self.links.values()])  # noqa: C419 (it resets each)
-        if is_used or self._lanes or self._waiters or (self.direct is not None and self.direct.has_connections):
+        were_used = [link.requests.was_used() for link in self.links.values()]  # a list, because each call resets
+        has_direct_connections = self.direct is not None and self.direct.has_connections
+        if any(were_used) or self._lanes or self._waiters or has_direct_connections:
             self._activity.note_request()
         for lane in list(self._lanes):
             lane.tick()
         for link in list(self.links.values()):
             link.tick()
-            if self.idle_closed and link.has_requests:
+            if self.idle_closed and link.has_requests:  # the client is in use again, so it needs all of its nodes
                 self.wake()
             if ticks % PROBE_TICKS == 0 and link.is_open and not link.health.is_serving:
                 self._probe(link)
@@ -540,6 +575,8 @@ class ConnectionPool:
             self._update_outage()  # a link may have been suspected before the others had counted this tick
 
     def _probe(self, link: NodeConnection) -> None:
+        """Ask a node that was not serving for its status, and route requests to it if it serves now."""
+
         def on_status(future: asyncio.Future[Reply]) -> None:
             reply = None if future.cancelled() else future.result()
             if isinstance(reply, Result) and reply.stats.get("state") == "serving":
@@ -553,15 +590,16 @@ class ConnectionPool:
         if self._activity.is_idle or self._is_closing:
             return
         if any(link.liveness.has_become_overdue for link in self.links.values()):
-            for link in self.router.others():  # otherwise they would be found only one after another
+            # A firewall may have forgotten all of them. Ping them now, or each would delay a request in its turn.
+            for link in self.router.others():
                 link.confirm()
         silent = [link for link in self.links.values() if link.is_open and link.health.is_suspect]
         for link in silent:
-            if link not in self._redialled:
-                self.start(self._compare(link, self._open_lane(link)))
+            if link not in self._redialled:  # one trial for each period of silence
+                self.start(self._abort_if_forgotten(link, self._open_lane(link)))
         self._redialled = set(silent)
 
-    async def _compare(self, silent: NodeConnection, trial: NodeConnection) -> None:
+    async def _abort_if_forgotten(self, silent: NodeConnection, trial: NodeConnection) -> None:
         """End the connection `silent`, which is then replaced, if its node answers only on the connection `trial`."""
         await asyncio.wait((trial.welcomed, trial.lost), return_when=asyncio.FIRST_COMPLETED)
         if trial.welcomed.done():
@@ -621,6 +659,7 @@ class ConnectionPool:
         self._end()
 
     def _end(self) -> None:
+        """Close the connections and cancel the background tasks at once, without `before_close`."""
         if self.is_closed:
             return
         self.is_closed = self._is_closing = True
@@ -634,7 +673,8 @@ class ConnectionPool:
             task.cancel()
 
     def _needs_loop(self) -> bool:
-        return self.has_leases()  # it is set only after the first connections have opened
+        """Call the current `has_leases`. The loop's hook is registered before it is set, so it cannot hold it."""
+        return self.has_leases()
 
     def _abort(self) -> None:
         """Close the pool while its loop is stopped, and leave its tasks to `tasks.unwind_all`."""
@@ -642,6 +682,7 @@ class ConnectionPool:
         for link in [*self.links.values(), *self._lanes]:
             link.discard_unsent()
         for task in list(self._tasks):
+            # The stopped loop would not run the callback. If it is already scheduled, it still needs the task's entry.
             if task.remove_done_callback(self._on_task_done):
                 del self._tasks[task]
 

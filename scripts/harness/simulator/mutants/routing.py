@@ -13,4 +13,4 @@ def client_never_avoids_a_node(patch: Patcher) -> None:
 
 def connect_awaits_no_serving_node(patch: Patcher) -> None:
     """R154. tests/simulation/test_another_cluster.py catches this one."""
-    patch.setattr(ConnectionPool, "_is_warm", lambda pool, others: others.issubset(pool._failures))
+    patch.setattr(ConnectionPool, "_is_warm", lambda pool, others: others.issubset(pool._last_attempts))
