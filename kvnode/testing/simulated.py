@@ -19,7 +19,7 @@ from kvnode.faults import call_faults
 from kvnode.faults.fault_log import FaultLog
 from kvnode.faults.interface import Action, Faults
 from kvnode.faults.partition import Pair, describe
-from kvnode.local.chaos import CALLS, Inject, chosen_kinds, draw_s, partitioning, schedule
+from kvnode.faults.schedule import CALLS, Inject, chosen_kinds, draw_s, partitioning, schedule
 from kvnode.testing.simulation.world import MAIN, SimHost, SimWorld
 
 PARTITIONS_A_NODE = 4

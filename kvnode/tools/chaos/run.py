@@ -21,7 +21,7 @@ from kvnode import __version__
 from kvnode.faults import call_faults
 from kvnode.faults.fault_log import FaultLog
 from kvnode.faults.injections import Injection, Untested, last_faults
-from kvnode.local.chaos import CALLS
+from kvnode.faults.schedule import CALLS
 from kvnode.local.embedded import LocalCluster
 from kvnode.local.statefile import LocalError
 from kvnode.testing.history.history import History

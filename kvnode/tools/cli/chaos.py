@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvnode import config as configuration
-from kvnode.local.chaos import ALL, CALLS, KINDS
+from kvnode.faults.schedule import ALL, CALLS
+from kvnode.local.chaos import KINDS
 from kvnode.local.replication import Replication
 from kvnode.tools.admin import output
 from kvnode.tools.cli.base import ARGUMENTS, command
