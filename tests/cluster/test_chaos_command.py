@@ -16,7 +16,7 @@ import click
 import pytest
 from support.real_clusters import PROGRAM, ROOT, kvnode
 
-from kvnode.tools.admin import watchdog
+from kvnode.tools.chaos import program_watchdog
 from kvnode.tools.chaos.program import Program
 
 pytestmark = pytest.mark.slow
@@ -206,13 +206,13 @@ FORWARDING_LAUNCHER = (sys.executable, "-c", SLOW_LAUNCHER.format(end_child="os.
 SLOW_WATCHDOG = """
 import os, runpy, signal
 module = runpy.run_path({path!r})
-terminate = module["_Watchdog"]._terminate
+terminate = module["ProgramWatchdog"]._terminate
 def terminate_slowly(self, process):
     terminate(self, process)
     for step in module["_children"]():
         os.kill(step, signal.SIGUSR1)
         os.waitid(os.P_PID, step, os.WEXITED | os.WNOWAIT)
-module["_Watchdog"]._terminate = terminate_slowly
+module["ProgramWatchdog"]._terminate = terminate_slowly
 module["main"]()
 """
 
@@ -221,12 +221,12 @@ module["main"]()
 @pytest.mark.parametrize("code", [0, 1])
 @pytest.mark.parametrize("trap", ["-", "exit 3"])
 def test_a_step_that_ends_by_itself_as_its_script_dies_gives_no_result(code, trap, capfd, monkeypatch, tmp_path):
-    (tmp_path / "slow.py").write_text(SLOW_WATCHDOG.format(path=watchdog.__file__))
-    monkeypatch.setattr(watchdog, "__file__", str(tmp_path / "slow.py"))
+    (tmp_path / "slow.py").write_text(SLOW_WATCHDOG.format(path=program_watchdog.__file__))
+    monkeypatch.setattr(program_watchdog, "__file__", str(tmp_path / "slow.py"))
     step = f"trap '{trap}' TERM; trap 'exit {code}' USR1; echo; while :; do :; done"
     assert code_after_stop("sh", "-c", 'sh -c "$0"; true', step) is None
     # A child with a handler may be a service that has noticed its launcher's death, so its failure needs a notice.
-    assert (watchdog.UNKNOWN in capfd.readouterr().err) == (trap != "-" and code != 0)
+    assert (program_watchdog.UNKNOWN in capfd.readouterr().err) == (trap != "-" and code != 0)
 
 
 @adopts_orphans

@@ -12,9 +12,8 @@ If the lease is not renewed, the command gets SIGTERM when 30% of the TTL is lef
 most 1 s). `kvnode lock` passes on HUP, INT, QUIT, TERM, USR1, USR2 and ALRM. It exits as a shell would: with 128 + N
 after signal N, 127 if the command is not found, and 126 if it cannot be started.
 
-`kvnode chaos` runs its program in the same way, but without a deadline. The program gets SIGTERM before its
-descendants, which it may need for a last check, and its exit code counts. A launcher such as `npm start` dies of that
-signal and leaves one child, which is then treated as the program. A process that makes calls itself is no launcher.
+`Watchdog` supervises the processes, and a subclass decides how to stop a command that still runs. `LockWatchdog` does
+that for `kvnode lock`; `kvnode.tools.chaos.program_watchdog` has the policy of `kvnode chaos`.
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ import select
 import signal
 import sys
 import time
+from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from typing import Final, NamedTuple, NoReturn
@@ -38,12 +37,6 @@ FORWARDED: Final = (
 BLOCKED: Final = (*FORWARDED, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 """The signals that the watchdog process keeps blocked from its start, so that they cannot stop or end it."""
 LOST: Final = 1
-TERMINATED: Final = 128 + signal.SIGTERM
-"""The exit code for a command without a lock that was stopped, unless it has chosen its own."""
-STOPPED: Final = (TERMINATED, 128 + signal.SIGINT)
-"""The exit codes that are no result of a stopped command. Many services handle SIGTERM as they do Ctrl-C."""
-UNKNOWN: Final = "result is unknown"
-"""Part of each notice about an exit code that cannot be known. No code is free to say that, so a sweep looks for it."""
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 LINGER_S: Final = 0.5
@@ -66,14 +59,10 @@ TRACK_S: Final = 1.0
 
 On those systems the watchdog cannot adopt orphans as a subreaper, so it must find each process before its parent exits.
 """
-_IS_LINUX: Final = sys.platform == "linux"
+IS_LINUX: Final = sys.platform == "linux"
 _PR_SET_CHILD_SUBREAPER: Final = 36
-_PF_EXITING: Final = 0x4
-# Positions in the result of `_status`; proc(5) numbers these fields 3, 4, 9 and 34.
-_STATE: Final = 0
 _PARENT: Final = 1
-_FLAGS: Final = 6
-_CAUGHT_SIGNALS: Final = 31
+"""The position of the parent's id in the result of `process_status`."""
 
 
 def now_s() -> float:
@@ -109,17 +98,13 @@ class Job(NamedTuple):
     warning_s: float
     """Seconds before the lock's deadline at which the watchdog sends SIGTERM to the command's processes."""
     signal_mask: list[int]
-    has_lock: bool = True
-    """Whether stopping the command means that its lock is lost."""
-    recordings: Sequence[str] = ()
-    """The directories of the recordings, which show the processes that call the cluster."""
 
 
 class ProcessTree:
     """The descendants of this process, except those that existed when the object was created."""
 
     def __init__(self) -> None:
-        if _IS_LINUX:  # orphans then become children of this process, even after `setsid` or a double fork
+        if IS_LINUX:  # orphans then become children of this process, even after `setsid` or a double fork
             ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
         self.exit_codes: dict[int, int | None] = {}
         """Maps the id of each tracked child process to its exit code, or to None while it runs.
@@ -139,12 +124,12 @@ class ProcessTree:
 
         Except on Linux, a process whose parent has exited is found only if an earlier call saw it.
         """
-        parents = _parents()
+        parents = parent_ids()
         children = defaultdict(list)
         for process, parent in parents.items():
             children[parent].append(process)
         found: dict[int, None] = {}
-        known = () if _IS_LINUX else self._known & parents.keys()
+        known = () if IS_LINUX else self._known & parents.keys()
         roots = [*children[os.getpid()], *(each for each in known if parents[each] not in known)]
         todo = sorted(roots, key=lambda root: root in self.exit_codes)  # the last is visited first
         while todo:
@@ -183,9 +168,9 @@ class ProcessTree:
         return count
 
 
-def _parents() -> dict[int, int]:
+def parent_ids() -> dict[int, int]:
     """Return a dictionary that maps the id of every process on this machine to the id of its parent."""
-    if not _IS_LINUX:
+    if not IS_LINUX:
         import subprocess
 
         with subprocess.Popen(["/bin/ps", "-A", "-o", "pid=", "-o", "ppid="], stdout=subprocess.PIPE) as ps:
@@ -194,54 +179,22 @@ def _parents() -> dict[int, int]:
     parents = {}
     for name in filter(str.isdigit, os.listdir("/proc")):
         with suppress(OSError, IndexError):  # the process may have ended
-            parents[int(name)] = int(_status(int(name))[_PARENT])
+            parents[int(name)] = int(process_status(int(name))[_PARENT])
     return parents
 
 
-def _children() -> set[int]:
-    return {process for process, parent in _parents().items() if parent == os.getpid()}
-
-
-def _is_exiting_or_zombie(process: int) -> bool:
-    """Return whether a process has begun to exit, and its parent has not collected its exit code. Needs /proc."""
-    with suppress(OSError, IndexError):
-        status = _status(process)
-        # An exiting process becomes a zombie only after the kernel has freed its memory.
-        return status[_STATE] == b"Z" or bool(int(status[_FLAGS]) & _PF_EXITING)
-    return False
-
-
-def _handles_sigterm(process: int) -> bool:
-    """Return whether a process has a handler for SIGTERM. Needs /proc."""
-    with suppress(OSError, IndexError):
-        return bool(int(_status(process)[_CAUGHT_SIGNALS]) & (1 << (signal.SIGTERM - 1)))
-    return False
-
-
-def _is_client(process: int, recordings: Sequence[str]) -> bool:
-    """Return whether a running process has a recorded client, and so has mapped its journal. Needs /proc."""
-    with suppress(OSError), open(f"/proc/{process}/maps", "rb") as file:
-        mapped = os.fsdecode(file.read())
-        return any(os.path.realpath(directory) in mapped for directory in recordings)
-    return False
-
-
-def _gateway_callers(recordings: Sequence[str]) -> set[int]:
-    """Return the processes that a recorded gateway has noted in its journal."""
-    callers: set[int] = set()
-    for directory in recordings:
-        with suppress(OSError, ValueError), open(os.path.join(directory, "callers"), "rb") as file:
-            callers.update(map(int, file.read().split()))
-    return callers
-
-
-def _status(process: int) -> list[bytes]:
+def process_status(process: int) -> list[bytes]:
     """Return the fields of /proc/PID/stat that follow the name: the state, the parent's id, and others."""
     with open(f"/proc/{process}/stat", "rb") as stat:
         return stat.read().rpartition(b")")[2].split()
 
 
-class _Watchdog:
+class Watchdog(ABC):
+    """Runs a command until it ends or its time is over, and leaves none of its processes behind."""
+
+    survivors_warning = ""
+    """The end of the notice about processes that SIGKILL has not ended."""
+
     def __init__(self, job: Job) -> None:
         self._job = job
         self._tree = ProcessTree()
@@ -255,12 +208,10 @@ class _Watchdog:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGCHLD,))
 
     def run(self, command: list[str]) -> int:
-        """Run the command, end any processes that it leaves behind, and return the exit code for `kvnode lock`."""
+        """Run the command, end any processes that it leaves behind, and return the exit code."""
         self._wait(0)
         if self._lease_left_s() <= 0:
-            if self._job.has_lock:
-                _notice(f"lost the lock before {command[0]} could start; increase --ttl")
-            return LOST if self._job.has_lock else TERMINATED
+            return self._skip(command[0])
         tree = self._tree
         if not (process := os.fork()):
             _execute(command, self._job.signal_mask)
@@ -272,96 +223,41 @@ class _Watchdog:
         track_at_s = 0.0
         while tree.exit_codes[process] is None and (left_s := self._lease_left_s()) > 0:
             self._wait(min(left_s, WAKE_S))
-            if not _IS_LINUX and now_s() >= track_at_s:
+            if not IS_LINUX and now_s() >= track_at_s:
                 track_at_s = now_s() + TRACK_S
                 tree.members()
         if tree.exit_codes[relay] is None:
             os.kill(relay, signal.SIGKILL)
             os.waitpid(relay, 0)
-        return self._end(command, process)
+        if (code := tree.exit_codes[process]) is None:
+            return self._stop(command[0], process)
+        self._end_leftovers(command[0])
+        return code
 
-    def _end(self, command: list[str], process: int) -> int:
-        """End the command's processes that still run, and return the exit code."""
-        tree = self._tree
-        code = tree.exit_codes[process]
-        if code is not None:
-            self._wait_until_empty(LINGER_S, self._job.warning_s)
-        goes_first = code is None and not self._job.has_lock
-        orphans: set[int] = set()
-        if goes_first:
-            process, orphans = self._terminate_program(process)
-        terminated = tree.send(signal.SIGTERM, spared=process if goes_first else 0)
-        self._wait_until_empty(GRACE_S, 0)
-        last_code = tree.exit_codes[process]
-        may_have_failed = any(tree.exit_codes[each] not in (0, *STOPPED) for each in orphans)
-        survivors = tree.kill()
-        # Report last, because a write to stderr can block.
-        if code is None and self._job.has_lock:
-            _notice(f"lost the lock; terminated {command[0]}")
-        elif last_code is None:
-            _notice(f"killed {command[0]}, which still ran {2 * GRACE_S:g} s after SIGTERM; its {UNKNOWN}")
-        elif may_have_failed:
-            _notice(
-                f"the program's {UNKNOWN}, because SIGTERM killed {command[0]}, and a process that it left may"
-                " have failed; run the program directly, or with `exec`, and let it handle that signal"
-            )
-        elif code is not None and terminated:
-            _notice(f"terminated the processes that {command[0]} left running ({terminated})")
-        if survivors:
-            danger = "; they now run without the lock" if self._job.has_lock else ""
-            _notice(f"could not kill {survivors} of the processes of {command[0]}{danger}")
-        if goes_first:
-            return TERMINATED if last_code is None else last_code
-        return LOST if code is None else code
+    @abstractmethod
+    def _skip(self, name: str) -> int:
+        """Return the exit code for the command `name`, whose time was over before it could start."""
 
-    def _terminate_program(self, process: int) -> tuple[int, set[int]]:
-        """Stop a command, and then the only child of each launcher that dies of the signal.
+    @abstractmethod
+    def _stop(self, name: str, process: int) -> int:
+        """End the command `name`, whose time is over, and all of its processes. Return the exit code.
 
-        Return the last of these processes, and its orphans if none of them can be taken for the program. Of several,
-        one may fail only because another has stopped, as in `service | tee log`. A child that has already ended is
-        taken for the program only if its launcher may have passed the signal on.
+        Notices must come after the last signal, because a write to stderr can block.
         """
-        tree = self._tree
-        descendants = {each for each in tree.members() - _children() if not _is_exiting_or_zombie(each)}
-        tree.exit_codes.update(dict.fromkeys(descendants))
-        clients = {each for each in (process, *descendants) if _is_client(each, self._job.recordings)}
-        clients |= _gateway_callers(self._job.recordings)
-        with_handler = set(filter(_handles_sigterm, (process, *descendants)))  # /proc forgets a reaped process
-        can_respond = with_handler | clients  # a client may use `sigwait`, which /proc does not show
-        may_have_responded = False
-        while True:
-            # A launcher with a handler may pass the signal on, so that its child exits before the watchdog signals it.
-            if process in with_handler and descendants & can_respond:
-                may_have_responded = True
-            self._terminate(process)
-            if tree.exit_codes[process] != TERMINATED:
-                return process, set()
-            if not _IS_LINUX:  # only a subreaper learns the exit codes of orphans
-                return process, descendants.intersection(tree.members())
-            reaped = {each for each in descendants if tree.exit_codes[each] is not None}
-            orphans = (descendants & _children()) | reaped
-            descendants -= orphans
-            # A launcher may have passed the signal on to another launcher, as npm does to its shell.
-            orphans = {each for each in orphans if tree.exit_codes[each] != TERMINATED}
-            if not may_have_responded:
-                # A script's current step, such as `grep -q`, may just have ended by itself. Its code is no result.
-                ended = {each for each in orphans if each in reaped or _is_exiting_or_zombie(each)}
-                orphans -= ended - can_respond
-                if orphans & ended:  # either such a step, or a service that has noticed its launcher's death
-                    return process, orphans
-            if len(orphans) != 1 or process in clients:  # a service's child may fail only because it is left alone
-                return process, orphans
-            [process] = orphans
 
-    def _terminate(self, process: int) -> None:
-        """Send SIGTERM to one child, and give it time to end."""
-        if self._tree.exit_codes[process] is not None:
-            return
-        with suppress(PermissionError):
-            os.kill(process, signal.SIGTERM)
-        until_s = now_s() + GRACE_S
-        while self._tree.exit_codes[process] is None and now_s() < until_s:
-            self._wait(WAKE_S)
+    def _end_leftovers(self, name: str) -> None:
+        """End the processes that have outlived the command."""
+        self._wait_until_empty(LINGER_S, self._job.warning_s)
+        terminated = self._tree.send(signal.SIGTERM)
+        self._wait_until_empty(GRACE_S, 0)
+        survivors = self._tree.kill()
+        if terminated:
+            notice(f"terminated the processes that {name} left running ({terminated})")
+        self._report_survivors(name, survivors)
+
+    def _report_survivors(self, name: str, count: int) -> None:
+        if count:
+            notice(f"could not kill {count} of the processes of {name}{self.survivors_warning}")
 
     def _lease_left_s(self) -> float:
         """Return the seconds until the command's process tree must get SIGTERM."""
@@ -386,6 +282,24 @@ class _Watchdog:
         self._tree.reap()
 
 
+class LockWatchdog(Watchdog):
+    """The policy of `kvnode lock`: once the lock is lost, all processes get SIGTERM together, and the run fails."""
+
+    survivors_warning = "; they now run without the lock"
+
+    def _skip(self, name: str) -> int:
+        notice(f"lost the lock before {name} could start; increase --ttl")
+        return LOST
+
+    def _stop(self, name: str, process: int) -> int:
+        self._tree.send(signal.SIGTERM)
+        self._wait_until_empty(GRACE_S, 0)
+        survivors = self._tree.kill()
+        notice(f"lost the lock; terminated {name}")
+        self._report_survivors(name, survivors)
+        return LOST
+
+
 def _execute(command: list[str], signal_mask: list[int]) -> NoReturn:
     """Replace this process with `command`.
 
@@ -403,7 +317,7 @@ def _execute(command: list[str], signal_mask: list[int]) -> NoReturn:
         ctypes.CDLL(None, use_errno=True).execvp(arguments[0], arguments)
         error = OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
         code = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-        _notice(f"cannot run {command[0]}: {error.strerror}")
+        notice(f"cannot run {command[0]}: {error.strerror}")
     finally:
         os._exit(code)
 
@@ -425,18 +339,24 @@ def _relay(signals_fd: int, process: int) -> NoReturn:
         os._exit(0)
 
 
-def _notice(text: str) -> None:
+def notice(text: str) -> None:
+    """Write a line to stderr, if that is possible."""
     with suppress(OSError):
         os.write(2, os.fsencode(f"kvnode: {text}\n"))
 
 
-def main() -> NoReturn:
-    """Run the watchdog. `sys.argv` holds its parameters (a `Job` as JSON), followed by the command to run."""
-    job = Job(*json.loads(sys.argv[1]))
+def take_job(argument: str) -> Job:
+    """Parse a `Job` from JSON, and keep its pipes and Python's locale from the command."""
+    job = Job(*json.loads(argument))
     restore_locale()
     os.set_inheritable(job.deadlines_fd, False)
     os.set_inheritable(job.signals_fd, False)
-    sys.exit(_Watchdog(job).run(sys.argv[2:]))
+    return job
+
+
+def main() -> NoReturn:
+    """Run the watchdog. `sys.argv` holds its parameters (a `Job` as JSON), followed by the command to run."""
+    sys.exit(LockWatchdog(take_job(sys.argv[1])).run(sys.argv[2:]))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Runs the program under test below the watchdog of `kvnode lock`, which ends its whole process tree.
+"""Runs the program under test below `program_watchdog`, which ends its whole process tree.
 
 The watchdog does so as soon as its pipe is closed, so no process survives even if this one is killed.
 """
@@ -16,6 +16,7 @@ from typing import Final
 
 from kvclient.internal import recording
 from kvnode.tools.admin import watchdog
+from kvnode.tools.chaos import program_watchdog
 
 POLL_S: Final = 0.02
 
@@ -40,8 +41,9 @@ class Program:
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, watchdog.BLOCKED)
         try:
             recordings = list(filter(None, environment.get(recording.VARIABLE, "").split(os.pathsep)))
-            job = watchdog.Job(alive_out, signals_out, inf, 0, sorted(mask), has_lock=False, recordings=recordings)
-            line = [sys.executable, "-I", "-S", watchdog.__file__, json.dumps(job), *command]
+            job = watchdog.Job(alive_out, signals_out, deadline_s=inf, warning_s=0, signal_mask=sorted(mask))
+            arguments = [json.dumps(job), json.dumps(recordings), *command]
+            line = [sys.executable, "-I", "-S", program_watchdog.__file__, *arguments]
             self._watchdog = subprocess.Popen(
                 line, env=environment, close_fds=False, umask=umask, stdin=stdin, stdout=stdout, stderr=stderr
             )
@@ -63,4 +65,4 @@ class Program:
         os.close(self._alive)
         code = self._watchdog.wait()
         os.close(self._signals)
-        return None if code in watchdog.STOPPED else code
+        return None if code in program_watchdog.STOPPED else code

@@ -22,7 +22,7 @@ from kvnode.testing.history.history import History
 from kvnode.testing.history.report import HistoryReport
 from kvnode.testing.injection.aimed import injector
 from kvnode.testing.injection.aimed.trace import CURRENT, HOLD_S_MAX, Aim, Answer, Call, Trace
-from kvnode.tools.admin import watchdog
+from kvnode.tools.chaos import program_watchdog
 from kvnode.tools.chaos import run as random_run
 from kvnode.tools.chaos.program import POLL_S, Program
 from kvnode.tools.chaos.run import FINAL_READS_S, Plan
@@ -154,7 +154,7 @@ class Runner:
         run.got_signal = True
         if is_unfinished:
             run.doubt = "Unlike its first run, it did not end by itself: give it a longer --duration, or none."
-        elif exit_code is None and any(watchdog.UNKNOWN in line for line in run.output):
+        elif exit_code is None and any(program_watchdog.UNKNOWN in line for line in run.output):
             run.doubt = "Its result after SIGTERM is unknown: let it exit when it gets that signal."
 
     def _polls(self, trace: Trace) -> Iterator[None]:

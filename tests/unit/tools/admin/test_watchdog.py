@@ -14,9 +14,9 @@ from kvnode.tools.admin import watchdog
 def test_a_parent_gets_a_signal_before_its_children_and_orphans(is_linux, monkeypatch):
     """Process ids wrap around, so they may be in any order."""
     parents, signalled = {}, []
-    monkeypatch.setattr(watchdog, "_IS_LINUX", is_linux)
+    monkeypatch.setattr(watchdog, "IS_LINUX", is_linux)
     monkeypatch.setattr(watchdog, "ctypes", Mock())
-    monkeypatch.setattr(watchdog, "_parents", lambda: parents)
+    monkeypatch.setattr(watchdog, "parent_ids", lambda: parents)
     monkeypatch.setattr(watchdog.ProcessTree, "reap", Mock())
     monkeypatch.setattr(os, "kill", lambda process, _: signalled.append(process))
     for shell, child, grandchild, orphan in permutations(range(1 << 23, (1 << 23) + 4)):
