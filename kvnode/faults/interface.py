@@ -161,3 +161,8 @@ def _delay_s(delay: float | timedelta | str) -> float:
     if not 0 <= delay_s <= DELAY_S_MAX:
         raise ValueError(f'delay must be 0 to {DELAY_S_MAX} seconds, not {delay!r}; write milliseconds as in "200ms"')
     return delay_s
+
+
+def log_of(faults: Faults) -> FaultLog:
+    """Return the log of a cluster's faults. This is no method, because those of `Faults` are public names."""
+    return faults._log

@@ -21,12 +21,13 @@ from kvnode import __version__
 from kvnode.faults import call_faults
 from kvnode.faults.fault_log import FaultLog
 from kvnode.faults.injections import Injection, Untested, last_faults
+from kvnode.faults.interface import log_of
 from kvnode.faults.schedule import CALLS
 from kvnode.local.embedded import LocalCluster
 from kvnode.local.statefile import LocalError
 from kvnode.testing.history.history import History
+from kvnode.testing.history.internal import begin_final_reads, choose_cluster, recording_of, set_zero
 from kvnode.testing.history.recording.journal import Journal
-from kvnode.testing.history.recording.records import Entry
 from kvnode.testing.history.report import HistoryReport
 from kvnode.tools.chaos import gateway
 from kvnode.tools.chaos.program import POLL_S, Program
@@ -75,18 +76,18 @@ class Outcome(NamedTuple):
     @property
     def has_calls(self) -> bool:
         """Whether the program has made a call that was recorded or counted."""
-        recording = self.report._results.recording
+        recording = recording_of(self.report)
         return bool(recording.entries or recording.skipped)
 
     @property
     def has_unrecorded_calls(self) -> bool:
         """Whether a client that is not recorded has used the cluster."""
-        recording = self.report._results.recording
+        recording = recording_of(self.report)
         return recording.has_unrecorded_client or recording.has_unrecorded_write
 
     def call_faults(self) -> list[Injection]:
         """Return the faults that were injected into the program's calls, and the errors that the nodes have caused."""
-        recording = self.report._results.recording
+        recording = recording_of(self.report)
         failed = (each for each in recording.entries if each.error and not each.is_extra and not each.origin.is_lock)
         errors = [Injection(each.ended_ns or 0, None, each.method, each.origin.site, each.error) for each in failed]
         return [*recording.injections, *errors]
@@ -108,15 +109,15 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
         except ValueError as error:
             raise kvclient.ConfigError(str(error)) from error
         with History(calls_max=plan.calls_max) as history:
-            journal = history._log.share()
-            log = cluster.faults._log
-            journal.claim(log.addresses)
+            log = log_of(cluster.faults)
+            journal = choose_cluster(history, log.addresses)
             tell(f"started a temporary cluster at {url}; the seed is {plan.seed}")
             with ExitStack() as services, ExitStack() as faults:
                 # Unlike the faults of nodes, these cannot wait for the first call, because processes inherit them.
                 calls = services.enter_context(call_faults.injecting(log, plan.seed)) if CALLS in chaos._kinds else None
                 variables = start_gateway(cluster, plan, services, tell)
-                history._log.zero_ns = log.now_ns()
+                zero_ns = log.now_ns()
+                set_zero(history, zero_ns)
 
                 def heal() -> None:
                     if calls is not None:
@@ -127,7 +128,7 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
 
                 begin_faults = partial(chaos._disturb_nodes, faults)
                 timer = Timer(journal, log, plan.duration_s, repeats=plan.repeats, begin_faults=begin_faults, tell=tell)
-                ticker = Ticker(log, history._log.zero_ns, tell) if plan.shows_faults else None
+                ticker = Ticker(log, zero_ns, tell) if plan.shows_faults else None
                 runs = _Runs(plan, interrupted, timer, ticker, journal, log)
                 runs.supervise({**os.environ, **variables, "KVNODE_URL": url}, heal)
                 untested = {} if calls is None else calls.untested()
@@ -146,7 +147,7 @@ def prepare(plan: Plan) -> None:
 
 def why_no_calls(report: HistoryReport) -> str:
     """Return the remedy for a program whose calls are not recorded."""
-    recording = report._results.recording
+    recording = recording_of(report)
     if recording.has_unrecorded_client or recording.has_unrecorded_write:
         return f"install kvnode {__version__} for the program, and no other release of kvclient"
     if recording.other_clusters:
@@ -237,9 +238,7 @@ class _Runs:
 
 def read_recorded_keys(history: History, url: str) -> None:
     """End a history with a read of each key that the program has used."""
-    names = dict.fromkeys(record.name for _, record in history._log.share().records() if isinstance(record, Entry))
-    history._log.is_auditing = True
-    asyncio.run(_read_all(url, list(names)))
+    asyncio.run(_read_all(url, begin_final_reads(history)))
 
 
 async def _read_all(url: str, names: Sequence[str]) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 import click
 
+from kvnode.testing.history.internal import recording_of
 from kvnode.tools.admin import output
 from kvnode.tools.chaos.run import why_no_calls
 from kvnode.tools.chaos.sweep.report import Report, Section, condition
@@ -64,7 +65,7 @@ def _obstacle(sweep: Sweep, runner: Runner, program: str) -> Section | None:
             "let the program make the same calls in each run" if sweep.trials else why_no_calls(runner.first_report)
         )
         return Section(f"The sweep proved nothing, because it injected no fault: {remedy}.")
-    recording = runner.first_report._results.recording
+    recording = recording_of(runner.first_report)
     if recording.has_unrecorded_client or recording.has_unrecorded_write:
         output.notice(f"one of the program's clients got no faults: {why_no_calls(runner.first_report)}")
     return None

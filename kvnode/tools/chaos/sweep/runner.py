@@ -16,9 +16,11 @@ from typing import IO, Final
 from kvclient import KvError, sync
 from kvclient.internal import recording
 from kvnode.faults import call_faults
+from kvnode.faults.interface import log_of
 from kvnode.local.embedded import LocalCluster
 from kvnode.local.statefile import LocalError
 from kvnode.testing.history.history import History
+from kvnode.testing.history.internal import choose_cluster, has_anomalies, recording_of
 from kvnode.testing.history.report import HistoryReport
 from kvnode.testing.injection.aimed import injector
 from kvnode.testing.injection.aimed.trace import CURRENT, HOLD_S_MAX, Aim, Answer, Call, Trace
@@ -55,7 +57,7 @@ class Findings:
     def add(self, report: HistoryReport) -> None:
         """Keep the first findings of each kind, because later runs mostly repeat them."""
         self.violations = self.violations or report.violations[:1]
-        if report._has_anomalies and not self.anomalies:
+        if has_anomalies(report) and not self.anomalies:
             self.anomalies = [*report.stale_reads[:1], *report.lost_updates[:1], *report.unfenced_writes[:1]]
 
 
@@ -96,21 +98,20 @@ class Runner:
             self.stores.expire_locks(lock_names(after.calls(), self.baseline or after))
         self.runs += 1
         with History(calls_max=self.plan.calls_max) as history:
-            journal = history._log.share()
-            journal.claim(self.cluster.faults._log.addresses)
+            journal = choose_cluster(history, log_of(self.cluster.faults).addresses)
             lines = {call.site.line for call in self.baseline.calls()} if self.baseline else set()
             run = self._execute(_begin(self.directory, Trace.create(journal.directory, aim, lines)))
             random_run.read_recorded_keys(history, self.cluster.url)
         report = history.check(exempt=self.plan.exempt)
         findings.add(report)
-        self.stores.drop_waiters({hold.name for hold in report._results.recording.holds})
+        self.stores.drop_waiters({hold.name for hold in recording_of(report).holds})
         if self.first_report is None:
             self.first_report = report
             self._refuse_other_clusters(report)
         return run
 
     def _refuse_other_clusters(self, report: HistoryReport) -> None:
-        if (others := report._results.recording.other_clusters) and not self.allows_real_calls:
+        if (others := recording_of(report).other_clusters) and not self.allows_real_calls:
             raise CutShortError(
                 f"The sweep stopped, because the program calls another cluster, at {min(others)}. Those calls get no"
                 f" faults, and each run would repeat them: let it connect to KVNODE_URL, or pass {OVERRIDE}."
@@ -212,7 +213,7 @@ def started(
     random_run.prepare(plan)
     with cluster as url, ExitStack() as stack:
         directory = stack.enter_context(
-            call_faults.injecting(cluster.faults._log, seed=0, injector=injector.__name__)
+            call_faults.injecting(log_of(cluster.faults), seed=0, injector=injector.__name__)
         ).directory
         _begin(directory, Trace.create(directory, aim=None))  # the gateway connects before the first run
         variables = random_run.start_gateway(cluster, plan, stack, tell)
