@@ -1,4 +1,8 @@
-"""Carries out the runs of a sweep. They share one cluster and one gateway, but each has its own history and trace."""
+"""Carries out the runs of a sweep. They share one cluster and one gateway, but each has its own history and trace.
+
+A run has four steps: reset the stores, write the run's fault (its *aim*) to a new trace, run the program until it ends
+or its time is over, and check the history. The *baseline* is the sweep's first run, which has no fault.
+"""
 
 from __future__ import annotations
 
@@ -34,13 +38,14 @@ from kvnode.tools.chaos.sweep.verdict import Run, lock_names
 from kvnode.tools.chaos.timer import OVERTIME_S
 
 BACKOFF_S: Final = 35.0
+"""The time that a program may spend waiting after its fault, before it goes on."""
 SLOWDOWN: Final = 4
-"""A run hangs if, after its fault, it takes `BACKOFF_S` and this many times as long as the whole first run."""
+"""A run hangs if, after its fault, it takes `BACKOFF_S` plus this many times as long as the whole baseline."""
 LOCK_WAIT_S_MAX: Final = 120.0
 """The further time for a program that may be waiting for a lock to expire."""
 POLL_S_MAX: Final = 1.0
 """The most that one poll takes from a run's time. Ctrl-Z suspends the program too, which then does not hang."""
-OVERRIDE: Final = "--allow-real-calls"
+ALLOW_REAL_CALLS: Final = "--allow-real-calls"
 
 
 class CutShortError(Exception):
@@ -69,12 +74,15 @@ class Runner:
     plan: Plan
     stores: Stores
     directory: Path
+    """The sweep's own directory, in which the link `CURRENT` leads to the trace of the run in progress."""
     variables: Mapping[str, str]
+    """The environment variables through which the program finds the gateway."""
     stdin_copy: IO[bytes]
     interrupted: threading.Event
     tell: Callable[[str], None]
     allows_real_calls: bool
     baseline: Run | None = None
+    """The first run, once `trials` has set it."""
     first_report: HistoryReport | None = None
     runs: int = 0
 
@@ -94,13 +102,15 @@ class Runner:
     def _run(self, aim: Aim | None, findings: Findings, after: Run | None) -> Run:
         if after is None:
             self.stores.empty()
-        else:
+        else:  # an operator would restart the program only after the locks of its last run had expired
             self.stores.expire_locks(lock_names(after.calls(), self.baseline or after))
         self.runs += 1
         with History(calls_max=self.plan.calls_max) as history:
             journal = choose_cluster(history, log_of(self.cluster.faults).addresses)
-            lines = {call.site.line for call in self.baseline.calls()} if self.baseline else set()
-            run = self._execute(_begin(self.directory, Trace.create(journal.directory, aim, lines)))
+            known_lines = {call.site.line for call in self.baseline.calls()} if self.baseline else set()
+            trace = Trace.create(journal.directory, aim, known_lines)
+            _make_current(self.directory, trace)
+            run = self._execute(trace)
             random_run.read_recorded_keys(history, self.cluster.url)
         report = history.check(exempt=self.plan.exempt)
         findings.add(report)
@@ -114,70 +124,100 @@ class Runner:
         if (others := recording_of(report).other_clusters) and not self.allows_real_calls:
             raise CutShortError(
                 f"The sweep stopped, because the program calls another cluster, at {min(others)}. Those calls get no"
-                f" faults, and each run would repeat them: let it connect to KVNODE_URL, or pass {OVERRIDE}."
+                f" faults, and each run would repeat them: let it connect to KVNODE_URL, or pass {ALLOW_REAL_CALLS}."
             )
 
-    def _execute(self, trace: Trace) -> Run:
+    def _environment(self) -> dict[str, str]:
         # A buffered stdout would be out of order with stderr, and would be lost in a crash.
         environment = {"PYTHONUNBUFFERED": "1", **os.environ, **self.variables, "KVNODE_URL": self.cluster.url}
+        # The variable already names this run's history. The sweep's directory adds the injector.
         environment[recording.VARIABLE] += f"{os.pathsep}{self.directory}"
         environment.pop("PYTEST_CURRENT_TEST", None)  # a test that runs the sweep is not one of the program's
+        return environment
+
+    def _execute(self, trace: Trace) -> Run:
+        """Run the program until it ends, its time is over, or the sweep is interrupted."""
+        environment = self._environment()
         began_s = time.monotonic()
         with tempfile.TemporaryFile("a+b", buffering=0) as output, closing(streams.Input(self.stdin_copy)) as stdin:
-            plan = self.plan
-            program = Program(plan.command, environment, plan.umask, output.fileno(), output.fileno(), stdin.descriptor)
+            program = Program(
+                self.plan.command,
+                environment,
+                self.plan.umask,
+                stdout=output.fileno(),
+                stderr=output.fileno(),
+                stdin=stdin.descriptor,
+            )
             try:
                 for _ in self._polls(trace):
                     if program.exit_code() is not None or self.interrupted.is_set():
                         break
                     stdin.feed()
                     streams.trim(output)
-                run = Run(trace.aim, (), program.exit_code(), took_s=time.monotonic() - began_s)
+                run = Run(trace.aim, events=(), exit_code=program.exit_code(), took_s=time.monotonic() - began_s)
             finally:
                 trace.disarm()  # the program may check its data when it gets the signal
-                after_signal = program.stop()
+                code_after_signal = program.stop()
             run.output = streams.last_lines(output)
         if self.interrupted.is_set():  # Ctrl-C also reaches the program, whose reaction to it is no failure
             raise CutShortError("The sweep was interrupted.")
+        # Answers serve only the program's processes, which choose stale reads from them.
         run.events = [each for each in trace.events() if not isinstance(each, Answer)]
-        if run.exit_code is None and plan.duration_s < inf:
-            self._note_signal(run, after_signal)
+        if run.exit_code is None and self._has_duration:  # without a duration, a run that has not ended hangs
+            self._note_signal(run, code_after_signal)
         if trace.is_full and run.exit_code is not None:
             run.doubt = "It makes more calls than a sweep can trace: give it less work."
         return run
 
     def _note_signal(self, run: Run, exit_code: int | None) -> None:
         """Complete a run that has lasted for its whole duration. `exit_code` is None if our signal has ended it."""
-        is_unfinished = exit_code is None and self.baseline is not None and not self.baseline.got_signal
+        should_end_by_itself = self.baseline is not None and not self.baseline.got_signal
+        is_unfinished = exit_code is None and should_end_by_itself
         if is_unfinished and run.aim is not None and run.aim.kind == "crash":
-            return  # it hangs with its crashed child
-        run.exit_code = exit_code or 0
+            return  # it still waits for its crashed child, so it counts as hanging, which a crash excuses
+        run.exit_code = exit_code or 0  # it is normal for a service to die of SIGTERM
         run.got_signal = True
         if is_unfinished:
             run.doubt = "Unlike its first run, it did not end by itself: give it a longer --duration, or none."
         elif exit_code is None and any(program_watchdog.UNKNOWN in line for line in run.output):
             run.doubt = "Its result after SIGTERM is unknown: let it exit when it gets that signal."
 
+    @property
+    def _has_duration(self) -> bool:
+        return self.plan.duration_s < inf
+
     def _polls(self, trace: Trace) -> Iterator[None]:
         """Yield at short intervals, until the run's time is over."""
-        if self.plan.duration_s < inf:
-            yield from _until(lambda: bool(trace.events()), self.plan.duration_s + OVERTIME_S)
-            yield from _during(self.plan.duration_s)
-            if trace.aim is not None and trace.aim.quiet_s:
-                yield from _during(HOLD_S_MAX)
-        elif self.baseline is None:
-            yield from _during(BACKOFF_S)
-            self.tell("the run without faults has not ended yet; if the program is a service, give it a --duration")
-            yield from _during(inf)
-        else:
-            limit_s = BACKOFF_S + SLOWDOWN * self.baseline.took_s
-            if trace.aim is not None:
-                yield from _until(lambda: not trace.is_due, limit_s)
-            yield from _during(limit_s)
-            calls = [each for each in trace.events() if isinstance(each, Call)]
-            locked_s = self.stores.locked_s(lock_names(calls, self.baseline))
-            if 0 < locked_s <= LOCK_WAIT_S_MAX:
-                yield from _during(locked_s + limit_s)
+        if self._has_duration:
+            return self._polls_for_duration(trace)
+        if self.baseline is None:
+            return self._polls_without_limit()
+        return self._polls_until_hang(trace, self.baseline)
+
+    def _polls_for_duration(self, trace: Trace) -> Iterator[None]:
+        """Poll for `--duration`, counted from the program's first call, so that a slow start takes nothing from it."""
+        yield from _until(lambda: bool(trace.events()), self.plan.duration_s + OVERTIME_S)
+        yield from _during(self.plan.duration_s)
+        if trace.aim is not None and trace.aim.quiet_s:  # this run loses time while its error is held back
+            yield from _during(HOLD_S_MAX)
+
+    def _polls_without_limit(self) -> Iterator[None]:
+        """Poll until the baseline ends, because nothing tells yet how long the program needs."""
+        yield from _during(BACKOFF_S)
+        self.tell("the run without faults has not ended yet; if the program is a service, give it a --duration")
+        yield from _during(inf)
+
+    def _polls_until_hang(self, trace: Trace, baseline: Run) -> Iterator[None]:
+        """Poll until the run has taken so much longer than the baseline that it counts as hanging."""
+        limit_s = BACKOFF_S + SLOWDOWN * baseline.took_s
+        if trace.aim is not None:  # the limit begins again when a call takes the fault
+            yield from _until(lambda: not trace.is_due, limit_s)
+        yield from _during(limit_s)
+        # A program that waits for a lock to expire, such as that of a crashed worker, does not hang.
+        calls = [each for each in trace.events() if isinstance(each, Call)]
+        locked_s = self.stores.locked_s(lock_names(calls, baseline))
+        if 0 < locked_s <= LOCK_WAIT_S_MAX:
+            yield from _during(locked_s + limit_s)
 
 
 def _during(limit_s: float) -> Iterator[None]:
@@ -185,6 +225,7 @@ def _during(limit_s: float) -> Iterator[None]:
 
 
 def _until(is_done: Callable[[], bool], limit_s: float) -> Iterator[None]:
+    """Yield at short intervals until `is_done` returns true, for at most `limit_s`."""
     polled_s = time.monotonic()
     while limit_s > 0 and not is_done():
         yield
@@ -194,10 +235,10 @@ def _until(is_done: Callable[[], bool], limit_s: float) -> Iterator[None]:
         polled_s = now_s
 
 
-def _begin(directory: Path, trace: Trace) -> Trace:
+def _make_current(directory: Path, trace: Trace) -> None:
+    """Let the program's processes and the gateway find `trace` through the sweep's directory."""
     (directory / CURRENT).unlink(missing_ok=True)
     (directory / CURRENT).symlink_to(trace.directory)
-    return trace
 
 
 @contextmanager
@@ -215,10 +256,12 @@ def started(
         directory = stack.enter_context(
             call_faults.injecting(log_of(cluster.faults), seed=0, injector=injector.__name__)
         ).directory
-        _begin(directory, Trace.create(directory, aim=None))  # the gateway connects before the first run
+        _make_current(directory, Trace.create(directory, aim=None))  # the gateway connects before the first run
         variables = random_run.start_gateway(cluster, plan, stack, tell)
-        if not variables and not allows_real_calls:
-            raise LocalError(f"each run would repeat the real calls to Dapr's API: to accept that, pass {OVERRIDE}")
+        if not variables and not allows_real_calls:  # no gateway has started, so the program keeps its own sidecar
+            raise LocalError(
+                f"each run would repeat the real calls to Dapr's API: to accept that, pass {ALLOW_REAL_CALLS}"
+            )
         recording.end(directory)  # this process's own calls must get no faults
         stores = Stores(stack.enter_context(sync.connect(url, timeout=FINAL_READS_S, connect_timeout=FINAL_READS_S)))
         stdin_copy = stack.enter_context(tempfile.TemporaryFile())
