@@ -23,7 +23,11 @@ class Overrides:
     nodes: tuple[str, ...] = ()
     """The nodes that `--nodes`, `join`, `leave` or `replace` has added or removed."""
     data_dir: str = ""
-    """The file's resolved `data_dir` at the start. While the file has that, another directory is due to an option."""
+    """The file's resolved `data_dir` at the start.
+
+    The cluster may run in another directory. If the file still has this value, an option has chosen that directory;
+    otherwise the file was edited.
+    """
 
     def replication(self, file: Config) -> Replication:
         """Return the options for N, W and R that differ from `file`, and that no edit of it has superseded."""
@@ -42,7 +46,10 @@ class Overrides:
         kept = [node for node in file.nodes if node.id in members or node.id not in self.nodes]
         added = [node for node in running.nodes if node.id in self.nodes and node.id not in listed]
         stores = {name: file.stores[DEFAULT_STORE].inherited_by(name) for name in self.stores}
-        asked = replace(file, nodes=(*kept, *added) or file.nodes, stores={**stores, **file.stores})
+        # No node is left if commands have removed all that the file lists, and it no longer lists those that run.
+        nodes = (*kept, *added) or file.nodes
+        asked = replace(file, nodes=nodes, stores={**stores, **file.stores})
+        # Even without options, `Replication` lowers N, W and R to fit a cluster from which nodes were removed.
         return self.replication(file).applied_to(asked) if self.quorums or self.nodes else asked
 
     def options(self, file: Config) -> list[str]:

@@ -67,29 +67,39 @@ def amount(incr: Operation) -> int:
 
 
 def before_incr(incr: Operation, total: int) -> Match:
-    """Return what an increment with the result `total` has found. An absent key counts as zero."""
-    return Match((total - amount(incr),) if total != amount(incr) or incr.is_checked else (0, ABSENT))
+    """Return what an increment with the result `total` has found."""
+    before = total - amount(incr)
+    # An absent key counts as zero, but an increment with an ETag requires the key to exist.
+    may_be_absent = before == 0 and not incr.is_checked
+    return Match((0, ABSENT) if may_be_absent else (before,))
 
 
 def _reads(operation: Operation, history: KeyHistory) -> Iterator[Match]:
-    """Yield what an operation found or, if its outcome is unknown, what it must have found to take effect."""
+    """Yield what an operation found or, if its outcome is unknown, what it must have found to take effect.
+
+    The branches go from the most exact evidence to the least. A plain put or delete reads nothing.
+    """
     f = operation.f
     saw = operation.saw
-    if not operation.result:
+    if not operation.result:  # its condition has failed, and the reply shows the current value
         yield Match((saw,))
-        if saw is ABSENT if f == "create" else operation.etag is not None and operation.etag == operation.saw_etag:
-            yield Match((saw,), is_negated=True)  # the condition failed at another moment of the call
+        if f == "create":
+            meets_condition = saw is ABSENT
+        else:
+            meets_condition = operation.etag is not None and operation.etag == operation.saw_etag
+        if meets_condition:  # then the condition failed on another value, at another moment of the call
+            yield Match((saw,), is_negated=True)
     elif f in ("read", "pop", "update") and operation.is_ok:
         yield Match((saw,))
-    elif f in ("create", "compute") or (f == "exists" and not saw):
+    elif f in ("create", "compute") or (f == "exists" and not saw):  # `get_or_compute` writes only to an absent key
         yield Match((ABSENT,))
     elif f == "incr" and isinstance(saw, int):
         yield before_incr(operation, saw)
-    elif operation.etag in history.etags:
+    elif operation.etag in history.etags:  # a conditional write has found the value that its ETag names
         yield Match((history.etags[operation.etag],))
     elif f in ("exists", "touch", "pop") or operation.etag == ANY_ETAG:
         yield PRESENT
-    elif operation.is_dependent:
+    elif operation.is_dependent:  # its effect depends on the key's state, but nothing shows what that was
         yield ANYTHING
 
 
@@ -99,7 +109,8 @@ class Events(list[Event]):
     def __init__(self, history: KeyHistory, setup: Setup) -> None:
         self.setup = setup
         for operation in (_START, *sorted(history.operations, key=returned_ns)):
-            if operation.is_ok or (operation.status == "info" and not operation.is_read):
+            is_write_in_doubt = operation.status == "info" and not operation.is_read  # "info" is an unknown outcome
+            if operation.is_ok or is_write_in_doubt:
                 for found in _reads(operation, history):
                     self.append(Event(operation, setup.access(operation, is_write=False), found))
                 if operation.may_change:
@@ -149,8 +160,16 @@ class Events(list[Event]):
 
     def is_subject_to(self, rule: Rule) -> bool:
         """Return whether `rule` says anything about these events."""
-        subjects = {ORIGIN: 1, UNIQUE: self.dependent, COUNTERS: self.increments, COMPUTED: self.computed}
-        if subjects.get(rule) or (rule is CHOSEN and self.acknowledged & ~self.writes & ~self.strong):
+        if rule is ORIGIN:  # it holds for every key
+            return True
+        # These rules are not about pairs of calls, so each applies if the key has an event of its kind.
+        subjects = {
+            UNIQUE: self.dependent,
+            COUNTERS: self.increments,
+            COMPUTED: self.computed,
+            CHOSEN: self.acknowledged & ~self.writes & ~self.strong,  # for strong reads, "linear" says the same
+        }
+        if subjects.get(rule):
             return True
         return any(rule.orders(a, b) or (b.is_cached and rule.name == CACHED) for a in self._alike for b in self._alike)
 
@@ -165,6 +184,8 @@ class Events(list[Event]):
             before = ordered.get(access, 0) & self._ended_before(operation.call_ns)
             if access.is_cached and not access.session and any(rule.name == CACHED for rule in rules):
                 before |= self.strong & self._ended_before(operation.call_ns - operation.max_age_ms * 1_000_000)
+            # A computed value must not undo a majority delete that began during its computation (R205), so that
+            # delete follows it even if the two overlap.
             # A delete without a client may have written no tombstone, as in `delete_prefix`.
             if operation.f == "delete" and access.is_majority and access.client and not operation.is_dependent:
                 before |= sum(1 << at for at in members(computed) if self[at].operation.call_ns < operation.call_ns)

@@ -29,9 +29,9 @@ from kvnode.testing.simulation.loop import SimLoop
 from kvnode.testing.simulation.processes import SimHandle, SimProcess
 
 COMPLETION_DELAY_S = 0.0001
-"""Maximum delay between a write batch reaching the disk and the event loop being notified.
+"""Maximum delay between a group reaching the disk and the event loop being notified.
 
-The batch's rows are readable during the delay.
+The group's rows are readable during the delay.
 """
 
 _DELTAS = row_codec.meta_key(row_delta.PREFIX)
@@ -47,11 +47,11 @@ class SimDisk(MemoryDisk):
         self.index = index
         self.rng = rng
         self.write_s = 0.00005
-        """Mean time in seconds to write a batch of rows without syncing it."""
+        """Mean time in seconds to write a group without syncing it."""
         self.sync_s = 0.0005
-        """Mean time in seconds to write a batch of rows and sync it."""
+        """Mean time in seconds to write a group and sync it."""
         self.fails = False
-        """If true, the next write batch fails with EIO."""
+        """If true, the next group fails with EIO."""
         self.is_unreadable = False
         """If true, reading a row fails with EIO."""
         self.is_damaged = False
@@ -90,7 +90,7 @@ class SimDisk(MemoryDisk):
             self.on_change()
 
     def write(self, group: Group) -> None:
-        """Write a batch of rows without syncing it, and notify `on_written`."""
+        """Write a group without syncing it, and notify `on_written`."""
         super().write(group)
         if self.on_written is None and self.on_durable is None:
             return
@@ -101,7 +101,7 @@ class SimDisk(MemoryDisk):
             self._unsynced.append(states)
 
     def lose(self, keep: int = 0) -> None:
-        """Simulate a power failure in which only the first `keep` unsynced write batches survive."""
+        """Simulate a power failure in which only the first `keep` unsynced groups survive."""
         super().lose(keep)
         if self.on_durable is not None:
             self._resolve_unsynced(keep)
@@ -112,7 +112,7 @@ class SimDisk(MemoryDisk):
         self._resolve_unsynced(len(self._unsynced))
 
     def _resolve_unsynced(self, count: int) -> None:
-        """Report the first `count` unsynced write batches as durable and discard the rest."""
+        """Report the first `count` unsynced groups as durable and discard the rest."""
         groups, self._unsynced = self._unsynced[:count], []
         if self.on_durable is not None:
             for states in groups:
@@ -123,9 +123,9 @@ class SimDisk(MemoryDisk):
             listener(self.index, key, state)
 
     def _states(self, group: Group) -> list[tuple[bytes, KeyState]]:
-        """Return the new state of each key that the write batch `group` has just stored.
+        """Return the new state of each key that `group` has just stored.
 
-        If the batch stored only a change to a key's row (a delta, R95), the returned state has that change applied.
+        If the group stored only a change to a key's row (a delta, R95), the returned state has that change applied.
         """
         states = [(key, self._row(key)) for key in group.rows if not key.startswith(row_codec.META_PREFIX)]
         for name, row in group.rows.items():
@@ -223,7 +223,9 @@ class SimEngine(MemoryEngine):
         disk = self.disk
         disk.fails = False
         is_lost = disk.rng.random() < 0.5
-        if is_lost and disk.on_durable is not None:  # with durability "os", every written row counts as durable
+        # With `durability = "os"`, the simulator sets no `on_durable`, and its oracle counts each row as durable as
+        # soon as it is written. The row must then stay.
+        if is_lost and disk.on_durable is not None:
             disk.lose(len(disk.unsynced) - 1)
         error = StorageError("write to the simulated disk failed, stopping the node: input/output error")
         error.__cause__ = OSError(errno.EIO, "input/output error")
@@ -239,8 +241,8 @@ class SimEngine(MemoryEngine):
     def crash_disk(self, keep_unsynced: int | None) -> bool:
         """Crash the engine and return whether any written data was lost.
 
-        The first `keep_unsynced` write batches since the last sync survive; None keeps all. If a sync is in progress,
-        it completes with probability 0.5, in which case all batches survive. A stalled sync never completes.
+        The first `keep_unsynced` groups since the last sync survive; None keeps all. If a sync is in progress,
+        it completes with probability 0.5, in which case all groups survive. A stalled sync never completes.
         """
         disk = self.disk
         disk.on_change = None

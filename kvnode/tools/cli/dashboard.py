@@ -72,13 +72,15 @@ class DashboardBackend:
         await self._follow_ring(statuses)
         state = self._supervised()
         table = self._table
-        # Nodes report `writable` only to users who are not admins, whose check would count as an error.
+        # Nodes report `writable` only to users who are not admins. That saves the request of `_check_admin`, which the
+        # nodes would refuse and count as an error.
         if any("writable" in node for node in statuses):
             self._is_admin = False
         elif self._is_admin is None and self._allows_faults(state):
             await self._check_admin(kv)
-        known = {node.id: node.state for node in state.nodes if node.state != "serving"} if state else {}
-        statuses = [{**node, "state": known.get(node["node"], node["state"])} for node in statuses]
+        # Only the supervisor knows that a process is paused, down or starting. A running node knows its state better.
+        inactive = {node.id: node.state for node in state.nodes if node.state != "serving"} if state else {}
+        statuses = [{**node, "state": inactive.get(node["node"], node["state"])} for node in statuses]
         roles = {node["name"]: node["state"] for node in self._ring.get("nodes", ())}
         degraded = degraded_nodes({node["node"]: node for node in statuses})
         causes = {name: describe_cause(cause) for name, cause in degraded.items()}

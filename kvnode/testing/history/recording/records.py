@@ -55,7 +55,9 @@ class Settings(NamedTuple):
 
     replicas: int
     q1: int
+    """The prepare quorum of Paxos."""
     q2: int
+    """The accept quorum of Paxos."""
     clock_error_s: float
     evicts: bool
     is_durable: bool
@@ -82,6 +84,7 @@ class Entry(Struct, array_like=True, tag=True, gc=False):
     max_age_ms: int = 0
     copies: int | None = None
     may_be_intent: bool = False
+    """Whether this is part of a transaction on several keys, whose outcome may reach this key after the reply."""
     operation_id: str = ""
     transaction: int = 0
     """The number that the keys of a transaction or snapshot share."""
@@ -92,15 +95,20 @@ class Entry(Struct, array_like=True, tag=True, gc=False):
     excluded: Reason | None = None
     """Why this call makes its key uncheckable."""
     status: Status = "info"
+    """It is "ok" after a reply, "fail" if the call certainly had no effect, and "info" if its outcome is unknown."""
     ended_ns: int | None = None
     """When the caller stopped waiting, also if the outcome is unknown."""
     error: str = ""
     result: bool = True
+    """False if the call's condition has failed, so that it wrote nothing."""
     saw: Value = None
+    """The value in the reply, in the short form of `values`."""
     is_exact: bool = False
-    """Whether the reply had the version in `wrote`, or else the one in `found`."""
+    """Whether the reply itself stated the call's version, which is `wrote` for a write and `found` for other calls."""
     found: bytes = b""
+    """The version of the item that the call has found, if any."""
     wrote: bytes = b""
+    """The version that the call has written. Unless `is_exact`, it is the last that the client knows of the key."""
     has_expiry: bool = False
 
 
@@ -148,7 +156,11 @@ def full(calls_max: int) -> Reason:
 
 
 def plain_client(client: str) -> str:
-    """Return a client's name without the suffix that it gets whenever it has forgotten a key."""
+    """Return a client's name without a suffix such as ".1".
+
+    A client remembers the versions of a limited number of keys. Once it has evicted a key's version, it cannot order
+    its calls by it, so its further calls on that key get a new suffix and count as another client's (R50).
+    """
     return client.partition(".")[0]
 
 

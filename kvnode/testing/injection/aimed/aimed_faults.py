@@ -19,7 +19,7 @@ from kvnode.faults.injections import Kind
 from kvnode.testing.history.recording import callers
 from kvnode.testing.injection.aimed import handling, runners
 from kvnode.testing.injection.aimed.stale_reads import KeyStates, Stale
-from kvnode.testing.injection.aimed.trace import CURRENT, HOLD_S_MAX, Call, Delivery, Hit, SweepSite, Trace
+from kvnode.testing.injection.aimed.trace import ANONYMOUS, CURRENT, HOLD_S_MAX, Call, Delivery, Hit, SweepSite, Trace
 from kvnode.util import current_request
 
 _POLL_S: Final = 0.02
@@ -57,14 +57,17 @@ class AimedFaults(CallFaults):
         self.rng.seed(0)
 
     def follow(self) -> None:
-        """Move on to the run in progress, which only the gateway lives to see."""
+        """Switch to the trace of the run in progress. Only the gateway needs this, because it outlives each run."""
         with suppress(OSError):  # between two runs
             if (current := (self.directory / CURRENT).readlink()) != self.trace.directory:
                 self.trace = Trace(current)
                 self._begin_run()
 
     def family(self, line: str, key: str) -> str:
-        """Return the family of a key. One that the first run did not have is a random token that looks like a word."""
+        """Return the family of a key, or `ANY` if the sweep's first run did not have that family at this line.
+
+        Such a key probably begins with a random token that looks like a word, and would be a new site in each run.
+        """
         family = super().family(line, key)
         known = self.trace.known_lines
         return family if not known or f"{line} ({family})" in known else sites.ANY
@@ -72,22 +75,25 @@ class AimedFaults(CallFaults):
     def draw(self, call: sites.SiteCall, possible: Collection[Kind]) -> Kind | None:
         """Trace a call, and return the run's fault if it is for this call."""
         is_anonymous = (callers.inherited.get() or callers.origin()).is_anonymous
+        # The gateway serves its requests in a process of its own, which cannot know the caller's test.
         test = runners.CurrentTest() if current_request.served.get() else runners.current_test()
         given = details.get() or Details()
-        kinds: list[Kind] = [kind for kind in possible if kind != "delay"]
+        kinds: list[Kind] = [kind for kind in possible if kind != "delay"]  # only random faults include delays
+        # A crash comes before a write, and only writes can lose their reply. It kills the calling process, which must
+        # be the program's own: neither the gateway or the command line, nor a test runner such as pytest.
         if "lost reply" in possible and not is_anonymous and not runners.is_runner():
             kinds.append("crash")
         traced = Call(
             at_s=runtime.monotonic_s(),
             site=SweepSite(*call.site, test=test.name),
             name=given.name,
-            process=0 if is_anonymous else os.getpid(),
+            process=ANONYMOUS if is_anonymous else os.getpid(),
             callers=call.callers,
             possible=tuple(kinds),
             is_cleanup=test.is_teardown or handling.stack().is_handling or call.site.line.startswith(_UNLOCKS),
             is_delete=given.is_delete,
             is_create=given.is_create,
-            is_late=not self.trace.is_armed,
+            is_late=not self.trace.is_armed,  # the sweep disarms the trace when it stops the program
         )
         kind = self.trace.draw(traced)
         if kind is not None:
@@ -104,7 +110,7 @@ class AimedFaults(CallFaults):
         if self._drawn is None:  # the request belongs to a run that has ended
             return
         self.trace.add(Hit(self._drawn))
-        if self._drawn.process:
+        if self._drawn.process != ANONYMOUS:  # an exception in the gateway or the command line is not the program's
             handling.report_uncaught(self.trace)
         if method in CALLS and CALLS[method].quorum is Quorum.LISTING:  # it fails later, when it is iterated
             self.trace.add(Delivery(runtime.monotonic_s()))

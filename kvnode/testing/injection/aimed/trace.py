@@ -24,6 +24,8 @@ from kvnode.faults.injections import Kind
 from kvnode.faults.sites import Site, shown
 
 CURRENT: Final = "current"
+ANONYMOUS: Final = 0
+"""The `Call.process` of the gateway and the command line, whose callers cannot be told apart."""
 BYTES_MAX: Final = 64 << 20
 """The size of a trace, about 100,000 calls, beyond which it omits further calls and answers."""
 HOLD_S_MAX: Final = 4.0
@@ -61,8 +63,8 @@ class Call(Struct, array_like=True, tag=True):
     site: SweepSite
     name: str = ""
     """The store's name, a NUL, and the key. It is empty unless the call has one key."""
-    process: int = 0
-    """0 for the gateway and the command line, whose callers cannot be told apart."""
+    process: int = ANONYMOUS
+    """The id of the calling process."""
     callers: tuple[int, ...] = ()
     """As in `Origin`."""
     possible: tuple[Kind, ...] = ()
