@@ -6,7 +6,6 @@ settings such as a TTL or strong-only writes.
 
 from __future__ import annotations
 
-import difflib
 import logging
 import re
 from collections.abc import Iterable
@@ -29,6 +28,8 @@ def closest(name: str, declared: Iterable[str]) -> str | None:
 
     Names of a numbered series, such as "shard1" and "shard2", are not misspellings of each other.
     """
+    import difflib  # it is slow to import, and a client that uses only declared stores never needs it
+
     pattern = re.sub(r"\d+", "0", name)
     candidates = {each.casefold(): each for each in declared if re.sub(r"\d+", "0", each) != pattern}
     typed = name.casefold()
