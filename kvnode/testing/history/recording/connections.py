@@ -77,7 +77,7 @@ def _here(log: Log) -> Log:
 
 def _attach_connected(store: Store, log: Log) -> None:
     context = store._context
-    observer = context.hook.observer
+    observer: object = context.hook.observer
     if isinstance(observer, ObserverWrapper):
         observer = observer.inner
     if not isinstance(observer, CallObserver):

@@ -258,7 +258,7 @@ def started(
         ).directory
         _make_current(directory, Trace.create(directory, aim=None))  # the gateway connects before the first run
         variables = random_run.start_gateway(cluster, plan, stack, tell)
-        if not variables and not allows_real_calls:  # no gateway has started, so the program keeps its own sidecar
+        if not variables and not allows_real_calls:  # without the gateway, the program would call a real sidecar
             raise LocalError(
                 f"each run would repeat the real calls to Dapr's API: to accept that, pass {ALLOW_REAL_CALLS}"
             )
