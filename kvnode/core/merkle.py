@@ -27,6 +27,7 @@ from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from kvclient.wire.values import BODY_HEADER_BYTES, body_is_absent, body_version
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState, entry_version
+from kvnode.core.model.row_key import PARTITION_BYTES, name_of
 from kvnode.core.model.version import entry_visible
 
 if TYPE_CHECKING:
@@ -39,13 +40,13 @@ LEVELS: Final = (6, 9, 12)
 """The depths at which two replicas compare their trees, in order. The level at depth d has 2 ** d nodes."""
 BITS_MAX: Final = 12
 _MASK: Final = (1 << 64) - 1
-FRAMING_BYTES: Final = 2 + BODY_HEADER_BYTES + 1
+FRAMING_BYTES: Final = PARTITION_BYTES + BODY_HEADER_BYTES + 1
 """Bytes of a stored key and value that are not user data: the partition number, the value's header and its type tag."""
 
 
 def key_position(key: bytes) -> int:
     """Return a 64-bit hash of the stored key `key`. The hash determines the key's leaf in a Merkle tree."""
-    return _intdigest(key[2:])
+    return _intdigest(name_of(key))
 
 
 def item_hash(key: bytes, state: KeyState) -> i64:

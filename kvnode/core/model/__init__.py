@@ -1,1 +1,1 @@
-"""The data model: timestamps, ballots, versions, records, operations and CRDTs."""
+"""The data model: timestamps, ballots, versions, records, row keys, operations and CRDTs."""

@@ -30,6 +30,7 @@ from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX, tag_name
 from kvnode.config import DEFAULT_STORE, Config, StoreConfig, store_tables
 from kvnode.core.marks import mark
 from kvnode.core.membership import Epoch
+from kvnode.core.model.row_key import PARTITION_BYTES, name_of, partition_of, partition_prefix, store_end
 from kvnode.core.model.unsigned import u64_modulo
 from kvnode.core.placement import spread_over_hosts
 from kvnode.core.quorum import NO_QUORUMS, Quorums, Voters
@@ -273,7 +274,7 @@ class View:
         sets = (members, quorums, joining, joining_quorums)
         all_owners = tuple(dict.fromkeys([*owners, *also]))
         return Placement(
-            partition.to_bytes(2, "big"),
+            partition_prefix(partition),
             self.preference[partition],
             all_owners,
             members | joining,
@@ -316,13 +317,13 @@ class View:
           placement carries the other epoch's number, so every node rejects requests for it.
         """
         if not key.startswith(RING_PREFIX):
-            placement = self.of(key[2:])
+            placement = self.of(name_of(key))
             if self._retagged and not key.startswith(placement.prefix):
                 mark("stale-row-key")
                 return _without_replicas(placement)
             return placement
         number = key[len(RING_PREFIX) + len(_RINGS) :]
-        if not key.startswith(_RINGS, 2) or not number.isdigit() or len(number) > _DIGITS_MAX:
+        if not key.startswith(_RINGS, PARTITION_BYTES) or not number.isdigit() or len(number) > _DIGITS_MAX:
             raise BadName("invalid ring key")
         return self._rings if int(number) == self.epoch else self._rings._replace(epoch=int(number), is_local=False)
 
@@ -332,7 +333,7 @@ class View:
         The last store is cached, because consecutive requests usually name the same one (decision 0006).
         """
         is_recent = name.startswith(self._recent_store)
-        store_bytes = len(self._recent_store) - 1 if is_recent else _store_end(name, 0)
+        store_bytes = len(self._recent_store) - 1 if is_recent else store_end(name, 0)
         if not 0 < store_bytes <= STORE_BYTES_MAX or not 0 < len(name) - store_bytes - 1 <= KEY_BYTES_MAX:
             raise BadName(_describe_bad_name(*name.partition(b"\0")))
         if not name.isascii():
@@ -396,12 +397,12 @@ class View:
         return self.is_row_key(key) or (bool(self._retagged) and self._is_stale(key))
 
     def _is_stale(self, key: bytes) -> bool:
-        name = key[2:]
+        name = name_of(key)
         if name.partition(b"\0")[0] not in self._retagged:
             return False
         numbers = [u64_modulo(_name_digest(placed), self.partitions) for placed in (name, tag_name(name) or name)]
-        return any(self.is_row_key(number.to_bytes(2, "big") + name) for number in numbers) and (
-            int.from_bytes(key[:2], "big") in numbers
+        return any(self.is_row_key(partition_prefix(number) + name) for number in numbers) and (
+            partition_of(key) in numbers
         )
 
     def grace_ms(self, key: bytes) -> int:
@@ -456,22 +457,6 @@ def changing_voters(joint: Epoch, names: list[str]) -> list[Voters]:
 def _without_replicas(placement: Placement) -> Placement:
     voters = Voters(0, placement.quorums)
     return placement._replace(preference=(), owners=(), members=0, others=(), is_local=False, voters=voters)
-
-
-def store_of(key: bytes) -> bytes:
-    """Return the store name in a valid row key."""
-    return key[2 : _store_end(key, 2)]
-
-
-def _store_end(name: bytes, start: int) -> int:
-    """Return the position of the zero byte that ends the store name, searching from `start`, or -1 if there is none.
-
-    This is a loop because, when compiled, it needs a fifth of the instructions of `bytes.find` for a typical name.
-    """
-    for at in range(start, min(len(name), start + STORE_BYTES_MAX + 1)):
-        if not name[at]:
-            return at
-    return -1
 
 
 def _bits(nodes: Iterable[int]) -> int:

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvnode.core.model.operation import Result
+from kvnode.core.model.row_key import name_of
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.view import BadName
@@ -100,7 +101,7 @@ class Contention:
             self.mark(key, zone)
         is_peer = index >= 0 and index != peers.view.local
         if link in self.clients or is_peer:
-            link.send(m.Contended(key[2:]))
+            link.send(m.Contended(name_of(key)))
 
     def own_zone_first(self, key: bytes, owners: tuple[int, ...]) -> tuple[int, ...]:
         """Return the replicas `owners` with those in this node's zone first, unless coordinators compete for `key`."""

@@ -12,6 +12,7 @@ from typing import Final
 
 from kvclient.wire.lock_keys import TOKENS, is_queue_key
 from kvclient.wire.values import body_without_payload
+from kvnode.core.model.row_key import partition_of, partition_prefix
 from kvnode.server import messages as m
 from kvnode.server.replica.live_rows import LiveRows
 from kvnode.server.replica.register_cache import Registers
@@ -58,7 +59,7 @@ def count_keys(
             continue
         if steps >= STEPS:
             return keys, finished, "", undecided
-        base = partition.to_bytes(2, "big") + scan.store.encode() + b"\0"
+        base = partition_prefix(partition) + scan.store.encode() + b"\0"
         start = after + b"\0" if after and after >= prefix and not finished else prefix
         tokens = base + _TOKENS if has_locks else b""
         steps += _SEEK_STEPS
@@ -91,4 +92,4 @@ def _occupied(registers: Registers, reading: LiveRows, scan: m.Scan) -> set[int]
     reading.expects_removals = found is None
     if found is None or found[1] < found[2]:
         return None
-    return {int.from_bytes(key[:2], "big") for key in found[0]}
+    return {partition_of(key) for key in found[0]}

@@ -34,6 +34,7 @@ from kvnode.core.acl import READ
 from kvnode.core.model.crdt import dated, is_crdt, join
 from kvnode.core.model.dedup import DedupTable, has_write_intent
 from kvnode.core.model.record import NO_RECORD, entry_body, entry_version
+from kvnode.core.model.row_key import name_of
 from kvnode.core.model.version import ballot_text, version_text
 from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
@@ -144,9 +145,10 @@ def _display_key(request: Request, key: bytes) -> str:
 
     The user of a forwarded request is not known, so such a request always gets the placeholder.
     """
-    if request.is_forwarded or ((user := cast(ClientLink, request.link).user) and not user.is_allowed(READ, key[2:])):
+    name = name_of(key)
+    if request.is_forwarded or ((user := cast(ClientLink, request.link).user) and not user.is_allowed(READ, name)):
         return "another key"
-    return key[2:].replace(b"\0", b"/", 1).decode(errors="replace")
+    return name.replace(b"\0", b"/", 1).decode(errors="replace")
 
 
 def _replica_report(state: ReplicaState, promised: Ballot) -> dict[str, Any]:

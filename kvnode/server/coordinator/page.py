@@ -25,6 +25,7 @@ from kvnode.core.marks import mark
 from kvnode.core.merkle import FRAMING_BYTES
 from kvnode.core.model.crdt import dated, is_crdt
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, expiry_ms
+from kvnode.core.model.row_key import PARTITION_BYTES, name_of, partition_of, partition_prefix, prefix_of
 from kvnode.server import messages as m
 from kvnode.server.replica.live_rows import RUN_MIN, LiveRows
 from kvnode.server.replica.load_meter import COUNTED_BYTES_MIN
@@ -138,7 +139,7 @@ class PageReader:
             if self._shared_limit and examined == len(self.rows) and start < end:
                 if covered > self._shared_limit:
                     mark("scan-reaches-shared-limit")
-                    self._reached = keys[-1][2 + len(self._store) :]
+                    self._reached = keys[-1][PARTITION_BYTES + len(self._store) :]
                     return m.MORE_AFTER_CURSOR
                 count = min(count, self._shared_limit - covered + 2)
         return m.NO_MORE
@@ -150,7 +151,7 @@ class PageReader:
         return confirmation(headers.get(row_key, b"")) if has_row(self._confirming, row_key) else b""
 
     def _read_by_partition(self, start: bytes, end: bytes) -> int:
-        prefixes = [number.to_bytes(2, "big") for number in sorted(set(self._scan.partitions))] if start < end else []
+        prefixes = [partition_prefix(number) for number in sorted(set(self._scan.partitions))] if start < end else []
         reading = LiveRows(self._registers)
         reading.expects_removals = self._expects_removals
         read = reading.rows_reversed if self._reverse else reading.rows
@@ -183,12 +184,12 @@ class PageReader:
     def _heads(self, reading: LiveRows, start: bytes, end: bytes) -> _Heads:
         """Yield the first position at which a partition may have a key, and then its rows, large ones as empty."""
         reverse = self._reverse
-        first, last = self._registers.gaps.narrow([start[0] << 8 | start[1]], start[2:], end[2:], reverse)
+        first, last = self._registers.gaps.narrow([partition_of(start)], name_of(start), name_of(end), reverse)
         if first >= last:
             return
-        yield start[:2] + (last if reverse else first), None
+        yield prefix_of(start) + (last if reverse else first), None
         # Only a read records the range as a gap, which saves later pages from passing its removals.
-        if not self._expects_removals and self._is_empty(start[:2] + first, start[:2] + last):
+        if not self._expects_removals and self._is_empty(prefix_of(start) + first, prefix_of(start) + last):
             return
         while start < end:
             rows = reading.rows_reversed(start, end) if reverse else reading.rows(start, end)
@@ -237,14 +238,14 @@ class PageReader:
 
     def _pauses_at(self, row_key: bytes, stored: KeyState | None) -> bool:
         """Return whether the page may end here. That saves work only if the gaps that it found can be recorded."""
-        is_between_keys = row_key[2:] != self._store + self._reached if self._reached else stored is None
+        is_between_keys = name_of(row_key) != self._store + self._reached if self._reached else stored is None
         return self._may_pause and is_between_keys and self._scans.unwritten() is not None
 
     def _add(self, row_key: bytes, stored: KeyState, header: bytes) -> int:
         """Add the next key, whose `stored` row and `header` may be empty. Return 0, or the code of a full page."""
         if len(self.rows) == self._limit or self._size_bytes > _PAGE_BYTES:
             return m.MORE
-        key = row_key[2 + len(self._store) :]
+        key = row_key[PARTITION_BYTES + len(self._store) :]
         if self._steps >= STEPS and key != self._reached:  # a key can have two rows after a change of `hash_tags`
             return m.MORE_AFTER_CURSOR
         self._steps += 1
@@ -296,4 +297,4 @@ class PageReader:
 
 
 def _name(row: _Head) -> bytes:
-    return row[0][2:]
+    return name_of(row[0])

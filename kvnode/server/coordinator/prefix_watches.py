@@ -20,6 +20,7 @@ from kvclient.wire import codes
 from kvclient.wire.values import KEY_BYTES_MAX, NO_VERSION, STORE_BYTES_MAX, Version, body_is_absent, body_version
 from kvnode.config import Limits
 from kvnode.core.model.record import KeyState
+from kvnode.core.model.row_key import PARTITION_BYTES
 from kvnode.core.paxos.register import visible_body
 from kvnode.core.quorum import Voters
 from kvnode.server import messages as m
@@ -177,7 +178,7 @@ class PrefixWatches:
             self._registers.listeners.append(self._listener)
         self._subscriptions[subscription.number] = subscription
         self._by_name.setdefault(subscription.name, []).append(subscription)
-        self._ends = sorted({*self._ends, 2 + len(subscription.name)})
+        self._ends = sorted({*self._ends, PARTITION_BYTES + len(subscription.name)})
         # An eventual write that is still on its way to the disk is not reported, and a scan would not see it yet.
         self._hold(subscription, request, inf)
         self._registers.when_written(partial(self._answer, subscription))
@@ -222,7 +223,7 @@ class PrefixWatches:
 
     def _on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
         for end in self._ends:
-            if key[2:end] in self._by_name:
+            if key[PARTITION_BYTES:end] in self._by_name:
                 if not self._changed:
                     self._timers.call_soon(self._flush)
                 self._changed[key] = bool(after.overlay)
@@ -244,7 +245,7 @@ class PrefixWatches:
             for end in self._ends:
                 if end > len(key):
                     break
-                for subscription in self._by_name.get(key[2:end], ()):
+                for subscription in self._by_name.get(key[PARTITION_BYTES:end], ()):
                     self._add(subscription, key)
                     touched[subscription.number] = subscription
         for subscription in touched.values():
@@ -307,7 +308,7 @@ class PrefixWatches:
         alike.remove(subscription)
         if not alike:
             del self._by_name[subscription.name]
-            self._ends = sorted({2 + len(name) for name in self._by_name})
+            self._ends = sorted({PARTITION_BYTES + len(name) for name in self._by_name})
         if not self._subscriptions:
             self._registers.listeners.remove(self._listener)
         request = self._release(subscription)

@@ -22,6 +22,7 @@ from typing import Final
 from kvclient.wire import codes
 from kvnode.config import Limits
 from kvnode.core.marks import mark
+from kvnode.core.model.row_key import name_of, partition_prefix, store_of
 from kvnode.server import messages as m
 from kvnode.server.cluster.error_boundary import ErrorBoundary
 from kvnode.server.cluster.peers import Link
@@ -275,7 +276,7 @@ class _Names:
         self.known: set[bytes] = set()
         self.more = 0
         start = max(prefix, _after_store(after)) if after else prefix
-        self.todo = [(number.to_bytes(2, "big"), start) for number in sorted(set(scan.partitions))]
+        self.todo = [(partition_prefix(number), start) for number in sorted(set(scan.partitions))]
         """The partitions in which the next store name must still be found, as tuples of (partition, start key)."""
         self.heads: list[tuple[bytes, bytes]] = []
         """Heap of (next store name, partition) for the partitions whose next store has already been found."""
@@ -347,7 +348,7 @@ class Stores:
         key = b""
         with closing(reading.rows(partition + start, partition + listing.end)) as rows:
             for key, key_state in islice(rows, ROWS):
-                name = key[2 : key.index(b"\0", 2)]
+                name = store_of(key)
                 is_there = name in listing.known or self._registers.scans.visible(key, key_state, now_ms)
                 may_be = listing.with_undecided and self._registers.scans.may_hide(key, key_state)
                 # A scan of the store's keys will find out whether a doubtful key exists.
@@ -356,4 +357,4 @@ class Stores:
                     heapq.heappush(listing.heads, (name, partition))
                     return
             if next(rows, None) is not None:
-                listing.todo.append((partition, key[2:] + b"\0"))
+                listing.todo.append((partition, name_of(key) + b"\0"))

@@ -22,6 +22,7 @@ from typing import Final
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.core.fingerprint import batch_digest, ends_batch, fingerprint
 from kvnode.core.model.record import KeyState
+from kvnode.core.model.row_key import partition_end
 from kvnode.core.quorum import Voters
 from kvnode.server import messages as m
 from kvnode.server.cluster.view import View
@@ -142,7 +143,7 @@ class Batches:
         rows = 0
         size_bytes = 0
         registers = self._registers
-        with closing(registers.scans.stored(start, start[:2] + b"\xff")) as scan:
+        with closing(registers.scans.stored(start, partition_end(start))) as scan:
             for key, stored in scan:
                 register = registers.peek(key)
                 state = stored if register is None else register.durable

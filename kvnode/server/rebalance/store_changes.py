@@ -30,6 +30,7 @@ from kvclient.wire.lock_keys import TOKENS
 from kvnode.config import DEFAULT_STORE, Limits, store_tables
 from kvnode.core import membership, store_record
 from kvnode.core.membership import ChangeRejected, Epoch, OutdatedPlan
+from kvnode.core.model.row_key import partition_prefix
 from kvnode.core.store_record import Change, StoreRecord, Tables
 from kvnode.server import messages as m
 from kvnode.server.cluster.identity import Identities
@@ -89,7 +90,7 @@ def has_data(engine: RowReader, partitions: int, store: str, besides: str = "") 
     The row of the key `besides` does not count.
     """
     for number in range(partitions):
-        prefix = number.to_bytes(2, "big") + store.encode()
+        prefix = partition_prefix(number) + store.encode()
         ignored = prefix + b"\0" + besides.encode()
         with closing(engine.scan(prefix + b"\0", prefix + b"\1")) as rows:
             if any(

@@ -30,6 +30,7 @@ from kvnode.core.fingerprint import split_fingerprints
 from kvnode.core.marks import mark
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result
 from kvnode.core.model.record import NO_ENTRY, Entry, KeyState
+from kvnode.core.model.row_key import PARTITION_BYTES, partition_end, partition_of, partition_prefix
 from kvnode.core.model.version import is_ballot
 from kvnode.core.quorum import Voters
 from kvnode.server import messages as m
@@ -311,7 +312,7 @@ class Streaming:
         if peer.link is None:
             return _Outcome.FAILED
         losses = peer.losses
-        start = partition.to_bytes(2, "big")
+        start = partition_prefix(partition)
         selection = self._selection(partition, self._view.local, delivery.index)
         while start:
             batch = None
@@ -428,8 +429,8 @@ class Streaming:
         number = message.number
         start = message.start
         digest = message.digest
-        partition = int.from_bytes(start[:2], "big")
-        if len(start) < 2 or partition >= self._view.partitions or start >= start[:2] + b"\xff":
+        partition = partition_of(start)
+        if len(start) < PARTITION_BYTES or partition >= self._view.partitions or start >= partition_end(start):
             raise m.MessageError(f"a batch starts at {m.short_repr(start)}, which is in no partition")
         if not self._acceptor.takes(link, number, message.epoch, frees_space=True):
             return
@@ -448,7 +449,7 @@ class Streaming:
 
     def is_filling(self, key: bytes) -> bool:
         """Return whether this node is still receiving its first copy of the partition of a row key."""
-        partition = int.from_bytes(key[:2], "big")
+        partition = partition_of(key)
         return partition not in self._received and self._is_new_to_all(partition)
 
     def _may_fill(self, partition: int, index: int, now_s: float) -> bool:
@@ -472,7 +473,7 @@ class Streaming:
         fields = message.fields
         if not self._responder.on_records(link, message) or not fields:
             return
-        partition = int.from_bytes(fields[0][:2], "big")
+        partition = partition_of(fields[0])
         if partition not in self._new:
             return
         self._keys += len(fields) // m.RECORD_FIELDS
@@ -586,7 +587,7 @@ class Streaming:
         local = self._view.local_bit
         while self._unclaimed and self._view.membership.number == number:
             partition = self._unclaimed.popleft()
-            start = partition.to_bytes(2, "big")
+            start = partition_prefix(partition)
             while start:
                 began_s = self._clock.monotonic_s()
                 batch = self._batches.read(start, self._batches.select(partition, lambda it: not it.members & local))
@@ -652,7 +653,7 @@ class Streaming:
 
     def _leftover_rows(self, partition: int) -> Generator[list[tuple[bytes, KeyState]], None, None]:
         """Yield, in batches, the rows from earlier rings that this node must drop before it replicates `partition`."""
-        prefix = partition.to_bytes(2, "big")
+        prefix = partition_prefix(partition)
         after = prefix
         is_last = False
         while not is_last:

@@ -19,6 +19,7 @@ from typing import Final
 
 from kvclient.wire.status import CompactionStatus
 from kvnode.core.garbage import GarbageEstimate
+from kvnode.core.model.row_key import partition_prefix
 from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, sleep
 from kvnode.server.repair.anti_entropy.trees import Trees
 from kvnode.server.runtime import Clock
@@ -168,7 +169,7 @@ class Compaction:
         engine = self._engine
         partitions = self._rpcs.peers.view.partitions
         steps = min(partitions, engine.footprint().steps)
-        bounds = [(partitions * step // steps).to_bytes(2, "big") for step in range(steps)] + [_AFTER_ALL_KEYS]
+        bounds = [partition_prefix(partitions * step // steps) for step in range(steps)] + [_AFTER_ALL_KEYS]
         for step in range(steps):
             began_s = self._clock.monotonic_s()
             before_bytes = engine.footprint().rows_bytes

@@ -20,6 +20,7 @@ from typing import Final, Protocol
 from kvclient.wire.values import body_is_absent
 from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState
+from kvnode.core.model.row_key import prefix_of
 from kvnode.server.replica.live_rows import RUN_MIN, LiveRows
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Rng
@@ -104,7 +105,7 @@ class _Walk:
         self._earliest_s: dict[bytes, float] = {}
 
     def add(self, start: bytes, end: bytes, due_s: float, rows: int) -> None:
-        prefix = start[:2]
+        prefix = prefix_of(start)
         due_s = max(due_s, self._earliest_s.get(prefix, due_s))
         known = self._waiting.get(prefix)
         if known is None:
@@ -194,7 +195,7 @@ class RowWalker:
             return  # a step of a purge leaves the tombstone as it was
         if not (before.committed_ballot or before.overlay) and has_txn_state(after.committed.dedup_table):
             return  # a transaction is creating the key
-        gaps = self._registers.gaps.partitions.get(key[:2])
+        gaps = self._registers.gaps.partitions.get(prefix_of(key))
         if gaps is None or not gaps.end_of(key):
             self._deletes += 1
             self._deleted.add(key, key + b"\0", self._now_s + _GATHER_S, _ROWS_PER_DELETE)
@@ -233,7 +234,7 @@ class RowWalker:
             if walk is self._whole:
                 walk.add(b"", _END, now_s + self._pause_s * (0.9 + 0.2 * self._rng.random()), _ALL)
             elif walk is self._deleted:
-                self._on_search_ended(due.start[:2], is_end)
+                self._on_search_ended(prefix_of(due.start), is_end)
         work = self._deliver(walk.listeners, rows, now_s) if walk.listeners else deleted
         if not is_idle and work < _YIELD_MIN * len(rows):
             walk.rests_until_s = now_s + REST_S * cost / ROWS

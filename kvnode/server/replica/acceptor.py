@@ -39,6 +39,7 @@ from kvnode.core.model.record import (
     Record,
     entry_version,
 )
+from kvnode.core.model.row_key import store_of
 from kvnode.core.model.version import (
     ballot_ms,
     entry_timestamp,
@@ -61,7 +62,7 @@ from kvnode.server.cluster.validation import (
     holds_only,
     promise_message,
 )
-from kvnode.server.cluster.view import BadName, Placement, View, store_of
+from kvnode.server.cluster.view import BadName, Placement, View
 from kvnode.server.messages import Message
 from kvnode.server.replica.batch_acks import BatchAcks
 from kvnode.server.replica.cached_register import LARGE_ROW_BYTES, CachedRegister

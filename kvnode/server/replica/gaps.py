@@ -17,6 +17,7 @@ from typing import Final
 from kvclient.wire.values import EMPTY_CRDT, body_is_absent, body_tag
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState
+from kvnode.core.model.row_key import name_of, partition_prefix, prefix_of
 from kvnode.core.paxos.register import visible_body
 from kvnode.core.range_set import RangeSet
 
@@ -51,9 +52,9 @@ class Gaps:
 
     def add(self, start: bytes, end: bytes) -> None:
         """Record that the range [start, end) of one partition has only deleted keys."""
-        ranges = self.partitions.get(start[:2])
+        ranges = self.partitions.get(prefix_of(start))
         if ranges is None:
-            ranges = self.partitions[start[:2]] = RangeSet()
+            ranges = self.partitions[prefix_of(start)] = RangeSet()
         before = len(ranges)
         ranges.add(start, end)
         self._on_resized(len(ranges) - before)
@@ -67,25 +68,25 @@ class Gaps:
             return start, end
         reached = start if reverse else end
         for number in partitions:
-            prefix = number.to_bytes(2, "big")
+            prefix = partition_prefix(number)
             ranges = self.partitions.get(prefix)
             if ranges is None:
                 return start, end
             edge = ranges.start_below(prefix + end) if reverse else ranges.end_of(prefix + start)
             if not edge:
                 return start, end
-            reached = max(reached, edge[2:]) if reverse else min(reached, edge[2:])
+            reached = max(reached, name_of(edge)) if reverse else min(reached, name_of(edge))
         return (start, reached) if reverse else (reached, end)
 
     def on_put(self, key: bytes, state: KeyState) -> None:
         """Stop scans from skipping `key` if its new `state` is not a tombstone. Call this before `state` is written."""
-        ranges = self.partitions.get(key[:2])
+        ranges = self.partitions.get(prefix_of(key))
         if ranges is not None and ranges.end_of(key) and not is_deleted(state):
             self.exclude(key)
 
     def exclude(self, key: bytes) -> None:
         """Remove `key` from the tombstone-only range that contains it, if there is one."""
-        ranges = self.partitions.get(key[:2])
+        ranges = self.partitions.get(prefix_of(key))
         if ranges is not None:
             before = len(ranges)
             ranges.discard(key)

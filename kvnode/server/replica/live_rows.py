@@ -12,6 +12,7 @@ from collections.abc import Generator
 from typing import Final
 
 from kvnode.core.model.record import KeyState
+from kvnode.core.model.row_key import prefix_of
 from kvnode.core.range_set import RangeSet
 from kvnode.server.replica.gaps import is_deleted
 from kvnode.server.replica.register_cache import Registers
@@ -43,7 +44,7 @@ class LiveRows:
         Tombstones outside those runs are yielded. One tombstone is also yielded before each skip, so that the caller
         can count and limit the work.
         """
-        gaps = self._registers.gaps.partitions.get(start[:2], _NO_GAPS)
+        gaps = self._registers.gaps.partitions.get(prefix_of(start), _NO_GAPS)
         at = gaps.end_of(start) or start
         # A skipped gap counts as a row, so that it grows up to the next key. The name index then skips as far (R198).
         run_start = start
@@ -83,7 +84,7 @@ class LiveRows:
 
     def rows_reversed(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
         """Yield one partition's rows with start <= key < end in descending order, skipping known tombstone runs."""
-        gaps = self._registers.gaps.partitions.get(start[:2], _NO_GAPS)
+        gaps = self._registers.gaps.partitions.get(prefix_of(start), _NO_GAPS)
         at = gaps.start_below(end) or end
         run_start = end
         run_end = end
@@ -131,13 +132,13 @@ class LiveRows:
         deleted = 0
         for key, key_state in rows:
             is_gone = self._is_deleted(key, key_state)
-            if run_rows and not (is_gone and key.startswith(run_start[:2])):
+            if run_rows and not (is_gone and key.startswith(prefix_of(run_start))):
                 self._end_run(gaps, run_start, run_end, run_rows)
                 run_rows = 0
             if is_gone:
                 if not run_rows:
-                    run_start = max(start, key[:2]) if key == rows[0][0] else key
-                    gaps = self._registers.gaps.partitions.get(key[:2], _NO_GAPS)
+                    run_start = max(start, prefix_of(key)) if key == rows[0][0] else key
+                    gaps = self._registers.gaps.partitions.get(prefix_of(key), _NO_GAPS)
                 run_end = key + b"\0"
                 run_rows = run_rows + 1
                 deleted = deleted + 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvclient.wire.values import Ballot
+from kvnode.core.model.row_key import partition_prefix
 from kvnode.server.storage.engine import Engine
 
 _PREFIX: Final = "floor/"
@@ -16,7 +17,7 @@ def load_floors(engine: Engine) -> dict[bytes, Ballot]:
 
     A purge floor is a ballot that acts as the Paxos promise of all absent keys of a partition.
     """
-    return {int(name[len(_PREFIX) :]).to_bytes(2, "big"): Ballot(floor) for name, floor in engine.scan_meta(_PREFIX)}
+    return {partition_prefix(int(name[len(_PREFIX) :])): Ballot(floor) for name, floor in engine.scan_meta(_PREFIX)}
 
 
 def save_floor(engine: Engine, partition: bytes, floor: Ballot) -> None:

@@ -35,6 +35,7 @@ from kvnode.config import Limits
 from kvnode.core.marks import mark
 from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, Entry, KeyState, Record
+from kvnode.core.model.row_key import prefix_of
 from kvnode.core.paxos.register import Register, Verdict, digest_with_floor, make_digest
 from kvnode.server.messages import MessageError
 from kvnode.server.replica.cached_register import MISSED, CachedRegister, memory_bytes
@@ -278,10 +279,10 @@ class Registers:
         It covers promises that were only in memory, and were lost in a restart or a cache eviction.
         """
         promised = self._restart_promise
-        return max(promised, self.promise_base.get(key[:2], NO_BALLOT)) if self.promise_base else promised
+        return max(promised, self.promise_base.get(prefix_of(key), NO_BALLOT)) if self.promise_base else promised
 
     def _floor(self, key: bytes) -> Ballot:
-        return self.floors.get(key[:2], NO_BALLOT) if self.floors else NO_BALLOT
+        return self.floors.get(prefix_of(key), NO_BALLOT) if self.floors else NO_BALLOT
 
     def _admit(self, register: CachedRegister, is_for_peer: bool = False) -> CachedRegister:
         key = register.key
@@ -310,7 +311,7 @@ class Registers:
         If the range is empty, the method `blank` need not look up each key on disk. The caller must call `end_inserts`
         before it returns to the event loop, because queued writes could then fill the range.
         """
-        if first < last and first[:2] == last[:2] and not self._engine.may_have_rows(first, last + b"\0"):
+        if first < last and prefix_of(first) == prefix_of(last) and not self._engine.may_have_rows(first, last + b"\0"):
             self._vacant_first = first
             self._vacant_last = last
 
@@ -390,7 +391,7 @@ class Registers:
             if not before.committed_ballot and register.pins:
                 # Until the first row is on disk, a scan would miss a key that its client has just written.
                 mark("commit-before-first-row")
-                self.scans.rowless.setdefault(key[:2], set()).add(key)
+                self.scans.rowless.setdefault(prefix_of(key), set()).add(key)
         elif verdict is Verdict.FLOOR:
             register.needs_recovery = max(register.needs_recovery, ballot)
         return register, verdict
@@ -590,7 +591,7 @@ class Registers:
         promise (R36).
         """
         self.removals.note(register.key)
-        prefix = register.key[:2]
+        prefix = prefix_of(register.key)
         self.floors[prefix] = floor = max(register.floor, self.floors.get(prefix, NO_BALLOT))
         save_floor(self._engine, prefix, floor)
         self.on_put(register)
@@ -702,6 +703,6 @@ class Registers:
         self._total_bytes -= register.size_bytes
         # A replica that forgot this promise could accept a lower ballot, so the whole partition inherits it (R11).
         if register.promised > register.latest.promised:
-            partition = key[:2]
+            partition = prefix_of(key)
             mark("promise-outlives-cache-entry")
             self.promise_base[partition] = max(register.promised, self.promise_base.get(partition, NO_BALLOT))

@@ -14,6 +14,7 @@ from typing import Final
 from kvclient.wire.values import EMPTY_CRDT, body_is_absent, body_tag
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import EMPTY_KEY_STATE, ENTRY_BODY_AT, KeyState, expiry_ms
+from kvnode.core.model.row_key import name_of, prefix_of
 from kvnode.core.paxos.register import visible_body
 from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.deltas import Deltas
@@ -119,7 +120,7 @@ class RowScans:
 
     def may_have_rows(self, start: bytes, end: bytes) -> bool:
         """Return False only if `rows` would yield nothing."""
-        return start[:2] in self.rowless or self._engine.may_have_rows(start, end)
+        return prefix_of(start) in self.rowless or self._engine.may_have_rows(start, end)
 
     def rows(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
         """Yield the rows of one partition with start <= key < end, in key order or its reverse.
@@ -128,7 +129,7 @@ class RowScans:
         it has just written. Such a key is yielded with an empty state, and the caller finds its value in the cache.
         """
         scan = self.stored(start, end, reverse)
-        rowless = self.rowless.get(start[:2])
+        rowless = self.rowless.get(prefix_of(start))
         keys = [] if rowless is None else [key for key in rowless if start <= key < end]
         return _with(scan, sorted(keys, reverse=reverse), reverse) if keys else scan
 
@@ -147,8 +148,8 @@ class RowScans:
             return None
         rest_start = rest_end = end
         if len(keys) == count:
-            last = keys[-1][2:]  # this name may have a further row in another partition
-            while keys and keys[-1][2:] == last:
+            last = name_of(keys[-1])  # this name may have a further row in another partition
+            while keys and name_of(keys[-1]) == last:
                 keys.pop()
             if not keys:
                 return None  # all of them have one name, so the range would never advance
@@ -163,7 +164,7 @@ class RowScans:
         return keys, rest_start, rest_end
 
     def _rowless_between(self, start: bytes, end: bytes) -> list[bytes]:
-        return [key for keys in self.rowless.values() for key in keys if start <= key[2:] < end]
+        return [key for keys in self.rowless.values() for key in keys if start <= name_of(key) < end]
 
     def some_rows(
         self, start: bytes, end: bytes, rows_max: int, bytes_max: int, *, durable_only: bool = False
@@ -198,7 +199,7 @@ class RowScans:
 
 
 def _name_first(key: bytes) -> tuple[bytes, bytes]:
-    return key[2:], key
+    return name_of(key), key
 
 
 def _with(

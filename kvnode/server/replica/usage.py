@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvnode.server.cluster.view import View, store_of
+from kvnode.core.model.row_key import store_of
+from kvnode.server.cluster.view import View
 
 if TYPE_CHECKING:
     from mypy_extensions import i64

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 from operator import itemgetter
 from typing import Final
 
+from kvnode.core.model.row_key import PARTITION_BYTES, name_of, prefix_of
 from kvnode.server.storage.row_codec import value_header
 
 PREFIX: Final = b"\xff\xff\xfe"
@@ -23,6 +24,9 @@ END: Final = b"\xff\xff\xfe\xff"
 """A key above all entries. Names are UTF-8, which never contains the last byte."""
 ROWS_END: Final = b"\xff"
 """A key above the rows of all partitions. The rings and metadata that follow have no entries."""
+_NAME_AT: Final = 3
+_NAME_END: Final = -1 - PARTITION_BYTES
+"""The bounds of the name in an entry: after `PREFIX`, and before the zero byte and the partition."""
 _replace: Final[Callable[[bytes, bytes, bytes], bytes]] = bytes.replace  # Compiled code looks up a method at each call.
 
 
@@ -37,7 +41,7 @@ def entries(keys: Iterable[bytes]) -> list[bytes]:
 
 
 def _entry(key: bytes) -> bytes:
-    return b"%b%b%b%b" % (PREFIX, _replace(key[2:], b"\0", b"\0\xff"), b"\0", key[:2])
+    return b"%b%b%b%b" % (PREFIX, _replace(name_of(key), b"\0", b"\0\xff"), b"\0", prefix_of(key))
 
 
 def row_keys(found: list[bytes]) -> list[bytes]:
@@ -47,7 +51,7 @@ def row_keys(found: list[bytes]) -> list[bytes]:
 
 def row_key(entry: bytes) -> bytes:
     """Return the row key of an entry."""
-    return entry[-2:] + _replace(entry[3:-3], b"\0\xff", b"\0")
+    return entry[-PARTITION_BYTES:] + _replace(entry[_NAME_AT:_NAME_END], b"\0\xff", b"\0")
 
 
 def changes(

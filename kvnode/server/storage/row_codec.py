@@ -27,6 +27,7 @@ from librt.strings import BytesWriter
 
 from kvclient.wire.values import BALLOT_BYTES, BODY_HEADER_BYTES, TAG_JSON, VERSION_BYTES, Ballot
 from kvnode.core.model.record import DEDUP_ENTRY_BYTES, ENTRY_BODY_AT, NO_ENTRY, NO_RECORD, Entry, KeyState, Record
+from kvnode.core.model.row_key import name_of, partition_of
 from kvnode.core.model.unsigned import read_u32, write_u32
 from kvnode.server.storage.errors import DamagedRow
 
@@ -264,7 +265,7 @@ def raise_damaged(key: bytes, problem: str) -> NoReturn:
 def describe(key: bytes) -> str:
     """Format a storage key for error messages: its key, store and partition, or the name of a metadata value."""
     if key.startswith(META_PREFIX):
-        return f"meta value {key[2:].decode('utf-8', 'replace')!r}"
-    store, _, name = key[2:].partition(b"\0")
+        return f"meta value {key[len(META_PREFIX) :].decode('utf-8', 'replace')!r}"
+    store, _, name = name_of(key).partition(b"\0")
     text = f"key {name.decode('utf-8', 'replace')!r} of store {store.decode('utf-8', 'replace')!r}"
-    return f"{text} (partition {int.from_bytes(key[:2], 'big')})"
+    return f"{text} (partition {partition_of(key)})"

@@ -24,13 +24,14 @@ from kvnode.core.marks import mark
 from kvnode.core.merkle import live_size
 from kvnode.core.model.operation import EVICT, Result
 from kvnode.core.model.record import KeyState
+from kvnode.core.model.row_key import name_of, partition_of
 from kvnode.core.model.version import version_successor
 from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.coordinator.budget.gauge import Gauge, awaits_backlog
 from kvnode.server.coordinator.budget.lock_records import is_lock_internal, is_lock_record
-from kvnode.server.coordinator.budget.recency import Recency, bytes_used_before, partition_of
+from kvnode.server.coordinator.budget.recency import Recency, bytes_used_before
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.usage import StoreUsage
@@ -204,7 +205,7 @@ class Evictor:
         recently used one. If the key has no value or belongs to a lock, no round starts, but the result is True.
         """
         placement = self._rpcs.peers.view.of_key(key)
-        if partition_of(key) not in self._led or not placement.is_local or is_lock_internal(key[2:]):
+        if partition_of(key) not in self._led or not placement.is_local or is_lock_internal(name_of(key)):
             return True
         state = self._registers.get(key).latest
         body = visible_body(state)

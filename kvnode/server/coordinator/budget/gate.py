@@ -19,6 +19,7 @@ from kvclient.wire.status import BudgetStatus
 from kvnode.config import StoreConfig
 from kvnode.core.marks import mark
 from kvnode.core.model.record import KeyState
+from kvnode.core.model.row_key import partition_of, store_of
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import Placement
@@ -27,7 +28,6 @@ from kvnode.server.coordinator.budget.gauge import Gauge, awaits_backlog
 from kvnode.server.coordinator.budget.growth import fetch_held_bytes, growth_bytes, held_bytes, written_bytes
 from kvnode.server.coordinator.budget.lock_allowance import LockAllowance
 from kvnode.server.coordinator.budget.lock_records import is_lock_record
-from kvnode.server.coordinator.budget.recency import partition_of
 from kvnode.server.coordinator.budget.store_budget import POLL_S, StoreBudget
 from kvnode.server.coordinator.request import Request, Resume
 from kvnode.server.coordinator.strong.rounds import Strong
@@ -164,7 +164,7 @@ class Budgets:
         return budget
 
     def _on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        evictor = self._evictors.get(key[2 : key.find(0, 2)])
+        evictor = self._evictors.get(store_of(key))
         if evictor is not None:
             evictor.on_change(key, before, after)
 

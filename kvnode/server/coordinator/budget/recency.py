@@ -17,6 +17,7 @@ from typing import Final
 from kvclient.wire.values import body_expires_ms
 from kvnode.core.merkle import live_size
 from kvnode.core.model.record import KeyState
+from kvnode.core.model.row_key import partition_of, partition_prefix, prefix_of
 from kvnode.core.paxos.register import visible_body
 from kvnode.server.replica.register_cache import Registers
 
@@ -150,9 +151,9 @@ class Recency:
 
         `needs_scan` must be true. Raises DamagedRow.
         """
-        start = self._cursor or self._unscanned.pop().to_bytes(2, "big") + self._store + b"\0"
+        start = self._cursor or partition_prefix(self._unscanned.pop()) + self._store + b"\0"
         self._cursor = b""  # a damaged row ends the scan of its partition
-        end = start[:2] + self._store + b"\1"
+        end = prefix_of(start) + self._store + b"\1"
         rows, is_end = self._registers.scans.some_rows(start, end, _SCAN_ROWS, _SCAN_BYTES)
         self._cursor = b"" if is_end else rows[-1][0] + b"\0"
         found = [
@@ -205,8 +206,3 @@ def bytes_used_before(oldest: list[tuple[int, int]], idle_ms: float) -> int:
         before_ms = pair_ms
         before_bytes = total_bytes
     return before_bytes
-
-
-def partition_of(key: bytes) -> int:
-    """Return the partition number of a row key."""
-    return key[0] << 8 | key[1]

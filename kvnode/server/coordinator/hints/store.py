@@ -15,6 +15,7 @@ from typing import Final
 from kvclient.wire.values import NO_VERSION
 from kvnode.core.hint_queue import HINT_BYTES, Hint, HintQueues
 from kvnode.core.model.record import NO_ENTRY, Entry, entry_version
+from kvnode.core.model.row_key import name_of, prefix_of
 from kvnode.server.storage.engine import Engine, RowReader
 
 PREFIX: Final = "hint/"
@@ -88,7 +89,7 @@ class HintStore:
         return Entry(row[_TIME_BYTES:]) if row else NO_ENTRY
 
     def _name(self, target: int, key: bytes) -> str:
-        return f"{PREFIX}{self._names[target]}/{key[:2].hex()}/{key[2:].decode()}"
+        return f"{PREFIX}{self._names[target]}/{prefix_of(key).hex()}/{name_of(key).decode()}"
 
     # -- loading after a restart
 

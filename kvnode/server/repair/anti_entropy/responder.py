@@ -27,6 +27,7 @@ from kvnode.config import Limits
 from kvnode.core.merkle import children, item_hash, key_position, shorten
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.record import KeyState, Record
+from kvnode.core.model.row_key import partition_prefix, prefix_of
 from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
@@ -188,7 +189,7 @@ class Responder:
             return
         if not 0 <= level <= 16 or not 0 <= partition < self._view.partitions:
             raise m.MessageError(f"invalid key list for partition {partition} at level {level}")
-        if any(bound and bound[:2] != partition.to_bytes(2, "big") for bound in (message.after, message.last)):
+        if any(bound and prefix_of(bound) != partition_prefix(partition) for bound in (message.after, message.last)):
             raise m.MessageError(f"the bounds of a key list are not in its partition {partition}")
         if link.index in self._listing or link.index < 0:
             link.send(m.Refused(number, codes.BUSY, "a key list from the same node is already being processed"))
@@ -256,7 +257,7 @@ class Responder:
         yields a number of seconds for which the caller must pause.
         """
         trees = self._trees
-        prefix = partition.to_bytes(2, "big")
+        prefix = partition_prefix(partition)
         head = prefix + store.encode() + b"\0" if store else b""
         after = bounds[0] or prefix
         is_last = False
@@ -414,7 +415,7 @@ class Responder:
             placement = self._view.of_key(key)
         except BadName as error:
             raise m.MessageError(str(error)) from None
-        return placement.prefix == key[:2] and bool(placement.members & self._view.local_bit)
+        return placement.prefix == prefix_of(key) and bool(placement.members & self._view.local_bit)
 
     def reply(self, link: Link, reply: m.Message, size_bytes: int, operations: int) -> None:
         """Charge a received batch to the repair budget, and send `reply` once the budget allows another batch."""

@@ -40,9 +40,10 @@ from kvnode.core.merkle import (
     versions_hash,
 )
 from kvnode.core.model.record import KeyState
+from kvnode.core.model.row_key import partition_of, partition_prefix, prefix_of, store_of
 from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.rpc import Steps, Waiting, sleep
-from kvnode.server.cluster.view import View, store_of
+from kvnode.server.cluster.view import View
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.usage import PartitionUsage, StoreUsage, Usage
 from kvnode.server.storage.engine import Engine
@@ -242,7 +243,7 @@ class Trees:
 
         Does nothing if the build of that tree has not started yet.
         """
-        partition = key[0] << 8 | key[1]
+        partition = partition_of(key)
         if partition >= len(self._trees):
             return  # a key that decides the next ring, which belongs to no partition
         trees = self._trees[partition]
@@ -338,10 +339,10 @@ class Trees:
         unwritten = self._registers.scans.unwritten()
         if unwritten is None:
             return
-        written_to = {key[:2] for key in unwritten}
+        written_to = {prefix_of(key) for key in unwritten}
         occupied = 0
         for partition in self.missing:
-            prefix = partition.to_bytes(2, "big")
+            prefix = partition_prefix(partition)
             owned = self._owned[partition]
             if prefix not in written_to and not self._engine.may_have_rows(prefix, prefix + b"\xff"):
                 self._trees[partition] = {copies: MerkleTree(self.bits) for copies in owned}
@@ -358,7 +359,7 @@ class Trees:
         yield from self._until_written()
         if self._is_abandoned(building):
             return False
-        prefix = partition.to_bytes(2, "big")
+        prefix = partition_prefix(partition)
         after = prefix
         while True:
             rows, is_last = self.slice(prefix, after, is_shown=False)
