@@ -3,16 +3,20 @@
 Unlike a listing, a count needs no sorted order, so it reads one partition after the other. This avoids the cost of
 seeking in every partition and merging the rows for each page. If the name index (R198) shows that the prefix has few
 keys, only their partitions are read.
+
+One reply does a limited amount of work. For example, a count of the partitions [3, 8, 9] may stop at the key "m" of
+partition 8. Its reply has `finished` = 1 and `after` = "m", and the client then asks for [8, 9] after "m".
 """
 
 from __future__ import annotations
 
 from contextlib import closing
-from typing import Final
+from typing import ClassVar, Final
 
 from kvclient.wire.lock_keys import TOKENS, is_queue_key
 from kvclient.wire.values import body_without_payload
 from kvnode.core.model.row_key import partition_of, partition_prefix
+from kvnode.core.model.value_object import ValueObject
 from kvnode.server import messages as m
 from kvnode.server.replica.live_rows import LiveRows
 from kvnode.server.replica.register_cache import Registers
@@ -22,6 +26,7 @@ STEPS: Final = 2048
 """Work limit for one reply to a key count. Each row costs one step, plus one for every `_STEP_BYTES` of its size."""
 _STEP_BYTES: Final = 16 * 1024
 _SEEK_STEPS: Final = 16
+"""The cost of starting to read a partition."""
 _NAMES_MIN: Final = 32
 """The fewest keys to read from the name index, which is enough for it to notice a run of purged keys."""
 _UNDECIDED_STEPS: Final = 4
@@ -29,21 +34,35 @@ _UNDECIDED_STEPS: Final = 4
 
 The reply lists these keys individually, so the charge keeps the reply below half a megabyte.
 """
+_NAMES_PER_PARTITION: Final = 4
+"""How many keys to read from the name index for each partition whose seek that could save."""
 _TOKENS: Final = TOKENS.encode()
 _QUEUE_MARK: Final = b"\x1f"
+"""A byte in every key of a lock's queue. Testing for it saves decoding nearly all other keys."""
+_AFTER_PREFIX: Final = b"\xff" * 8
+"""With a prefix, this is above all keys that start with it, because UTF-8 never has the byte ff."""
+
+
+class KeyCount(ValueObject):
+    """The result of counting up to the work limit, with the place at which the client's next request continues."""
+
+    __slots__ = ("after", "finished", "keys", "undecided")
+    __match_args__: ClassVar[tuple[str, ...]] = ("keys", "finished", "after", "undecided")
+
+    def __init__(self, keys: int, finished: int, after: str, undecided: list[tuple[str, bytes]]) -> None:
+        self.keys = keys
+        self.finished = finished
+        """How many of the scan's partitions have been counted completely."""
+        self.after = after
+        """The last key that was examined in the next partition, or "" if that partition has not been begun."""
+        self.undecided = undecided
+        """The keys that were not counted because a write is in progress, each with its metadata."""
 
 
 def count_keys(
     registers: Registers, reading: LiveRows, scan: m.Scan, now_ms: int, has_locks: bool, unrecovered: list[bytes]
-) -> tuple[int, int, str, list[tuple[str, bytes]]]:
+) -> KeyCount:
     """Count the keys that `scan` selects, up to the work limit. The auxiliary keys of locks are not counted.
-
-    Return a tuple of four values:
-
-    - the count;
-    - the number of finished partitions;
-    - the key after which to continue;
-    - the keys that were not counted because a write is in progress, each with its metadata.
 
     A key is appended to `unrecovered` if its local state may be stale, as after a restart (R65).
     """
@@ -51,45 +70,51 @@ def count_keys(
     after = scan.after.encode()
     keys = 0
     steps = 0
-    with_marks = scan.options & m.SCAN_MARKS
+    lists_undecided = scan.options & m.SCAN_MARKS
     undecided: list[tuple[str, bytes]] = []
     occupied = _occupied(registers, reading, scan)
     for finished, partition in enumerate(scan.partitions):
         if occupied is not None and partition not in occupied:
             continue
         if steps >= STEPS:
-            return keys, finished, "", undecided
-        base = partition_prefix(partition) + scan.store.encode() + b"\0"
-        start = after + b"\0" if after and after >= prefix and not finished else prefix
-        tokens = base + _TOKENS if has_locks else b""
+            return KeyCount(keys, finished, after="", undecided=undecided)
+        store_start = partition_prefix(partition) + scan.store.encode() + b"\0"
+        # `after` is where the previous reply stopped, so it applies only to the first partition.
+        continues_partition = finished == 0 and after != b"" and after >= prefix
+        start = after + b"\0" if continues_partition else prefix
+        token_counter = store_start + _TOKENS if has_locks else b""
+        key_at = len(store_start)
         steps += _SEEK_STEPS
-        with closing(reading.rows(base + start, base + prefix + b"\xff" * 8)) as rows:
+        with closing(reading.rows(store_start + start, store_start + prefix + _AFTER_PREFIX)) as rows:
             for row_key, key_state in rows:
                 if registers.scans.needs_recovery(row_key, key_state):
                     unrecovered.append(row_key)
                 body = registers.scans.visible(row_key, key_state, now_ms)
-                if row_key == tokens or (_QUEUE_MARK in row_key and is_queue_key(row_key[len(base) :].decode())):
-                    pass
-                elif with_marks and registers.scans.may_hide(row_key, key_state):
+                if row_key == token_counter or (_QUEUE_MARK in row_key and is_queue_key(row_key[key_at:].decode())):
+                    pass  # listings hide these keys of locks too
+                elif lists_undecided and registers.scans.may_hide(row_key, key_state):
+                    # This replica alone cannot tell whether the key exists, so the client finds out.
                     header = body and body_without_payload(body)
-                    undecided.append((row_key[len(base) :].decode(), m.UNDECIDED_MARK + header))
+                    undecided.append((row_key[key_at:].decode(), m.UNDECIDED_MARK + header))
                     steps += _UNDECIDED_STEPS
-                elif body:
+                elif body:  # it is empty if the key is deleted or has expired
                     keys += 1
                 steps += 1 + held_bytes(key_state) // _STEP_BYTES
                 if steps >= STEPS:
-                    return keys, finished, row_key[len(base) :].decode(), undecided
-    return keys, len(scan.partitions), "", undecided
+                    return KeyCount(keys, finished, after=row_key[key_at:].decode(), undecided=undecided)
+    return KeyCount(keys, finished=len(scan.partitions), after="", undecided=undecided)
 
 
 def _occupied(registers: Registers, reading: LiveRows, scan: m.Scan) -> set[int] | None:
     """Return the partitions that have rows with the scan's prefix, or None if the name index does not tell cheaply."""
-    if scan.after or (len(scan.partitions) < 2 and not scan.prefix):
+    if scan.after:  # the previous reply stopped at the work limit, so the keys are not few
+        return None
+    if len(scan.partitions) < 2 and not scan.prefix:  # the index would list the whole store to save one seek
         return None
     start = f"{scan.store}\0{scan.prefix}".encode()
-    count = min(max(_NAMES_MIN, 4 * len(scan.partitions)), STEPS // 2)
-    found = registers.scans.keys_by_name(start, start + b"\xff", False, count)
-    reading.expects_removals = found is None
-    if found is None or found[1] < found[2]:
+    count = min(max(_NAMES_MIN, _NAMES_PER_PARTITION * len(scan.partitions)), STEPS // 2)
+    found = registers.scans.keys_by_name(start, start + b"\xff", reverse=False, count=count)
+    reading.expects_removals = found is None  # the index gives up if it meets many purged keys
+    if found is None or found.has_more:  # the keys that were not listed could be in any partition
         return None
-    return {partition_of(key) for key in found[0]}
+    return {partition_of(key) for key in found.keys}

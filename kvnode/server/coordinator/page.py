@@ -124,8 +124,10 @@ class PageReader:
             if found is None:
                 self._expects_removals = True
                 return None
-            keys, start, end = found
-            if is_single and start < end:
+            keys = found.keys
+            start = found.rest_start
+            end = found.rest_end
+            if is_single and found.has_more:
                 return None
             wanted = rows_within(bitmap, keys)
             for key in wanted:
@@ -136,7 +138,7 @@ class PageReader:
             covered = covered + len(keys)
             examined = examined + len(wanted)
             # If some of these keys are deleted, those of other partitions probably are too, and must not count.
-            if self._shared_limit and examined == len(self.rows) and start < end:
+            if self._shared_limit and examined == len(self.rows) and found.has_more:
                 if covered > self._shared_limit:
                     mark("scan-reaches-shared-limit")
                     self._reached = keys[-1][PARTITION_BYTES + len(self._store) :]

@@ -237,18 +237,16 @@ class Scans:
         unrecovered: list[bytes] = []
         has_locks = self._view.of_partition(scan.store, 0).store.type == "value"
         reading = LiveRows(self._registers)
-        keys, finished, after, undecided = count_keys(
-            self._registers, reading, scan, self._clock.wall_ms(), has_locks, unrecovered
-        )
+        count = count_keys(self._registers, reading, scan, self._clock.wall_ms(), has_locks, unrecovered)
         reading.finish()
         if fresh := frozenset(unrecovered) - attempted:
             mark("count-waits-for-recovery")
             self._recover(request, scan, fresh, attempted)
-        elif undecided:
+        elif count.undecided:
             mark("count-finds-undecided-key")
-            request.reply(m.CountedInPart(request.number, keys, finished, after, undecided))
+            request.reply(m.CountedInPart(request.number, count.keys, count.finished, count.after, count.undecided))
         else:
-            request.reply(m.Counted(request.number, keys, finished, after))
+            request.reply(m.Counted(request.number, count.keys, count.finished, count.after))
 
     def _recover(self, request: Request, scan: m.Scan, keys: frozenset[bytes], attempted: frozenset[bytes]) -> None:
         def on_recovered(are_known: bool) -> None:

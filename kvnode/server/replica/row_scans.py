@@ -9,12 +9,13 @@ import heapq
 from collections.abc import Callable, Generator
 from contextlib import closing
 from operator import itemgetter
-from typing import Final
+from typing import ClassVar, Final
 
 from kvclient.wire.values import EMPTY_CRDT, body_is_absent, body_tag
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import EMPTY_KEY_STATE, ENTRY_BODY_AT, KeyState, expiry_ms
 from kvnode.core.model.row_key import name_of, prefix_of
+from kvnode.core.model.value_object import ValueObject
 from kvnode.core.paxos.register import visible_body
 from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.deltas import Deltas
@@ -24,6 +25,23 @@ from kvnode.server.storage.engine import Engine
 
 _LISTED_KEYS_MAX: Final = 8192
 """Maximum number of pending disk writes for which `unwritten` lists the keys instead of returning None."""
+
+
+class KeysByName(ValueObject):
+    """Some row keys from the name index, and the range of names that remains to be read."""
+
+    __slots__ = ("keys", "rest_end", "rest_start")
+    __match_args__: ClassVar[tuple[str, ...]] = ("keys", "rest_start", "rest_end")
+
+    def __init__(self, keys: list[bytes], rest_start: bytes, rest_end: bytes) -> None:
+        self.keys = keys
+        self.rest_start = rest_start
+        self.rest_end = rest_end
+
+    @property
+    def has_more(self) -> bool:
+        """Whether the requested range may have further keys."""
+        return self.rest_start < self.rest_end
 
 
 class RowScans:
@@ -135,7 +153,7 @@ class RowScans:
 
     def keys_by_name(
         self, start: bytes, end: bytes, reverse: bool, count: int, headers: dict[bytes, bytes] | None = None
-    ) -> tuple[list[bytes], bytes, bytes] | None:
+    ) -> KeysByName | None:
         """Return the next row keys of all partitions with start <= name < end, and the remaining range (R198).
 
         A name is a row key without its partition. Fewer than `count` keys come from the disk, and keys without a row
@@ -161,7 +179,7 @@ class RowScans:
                 rest_start = end = last
         if unwritten := self._rowless_between(start, end):
             keys = sorted({*keys, *unwritten}, key=_name_first, reverse=reverse)
-        return keys, rest_start, rest_end
+        return KeysByName(keys, rest_start, rest_end)
 
     def _rowless_between(self, start: bytes, end: bytes) -> list[bytes]:
         return [key for keys in self.rowless.values() for key in keys if start <= name_of(key) < end]

@@ -32,8 +32,9 @@ def difference(engine: MemoryEngine, registers: Registers, scan: m.Scan) -> str:
     had_index, results = engine.has_index, []
     for has_index in (True, False):
         engine.has_index = has_index
-        keys, finished, _, undecided = count_keys(registers, LiveRows(registers), scan, 0, False, [])
-        results.append((listing(registers, scan), (keys, undecided) if finished == len(scan.partitions) else None))
+        count = count_keys(registers, LiveRows(registers), scan, 0, False, [])
+        is_complete = count.finished == len(scan.partitions)
+        results.append((listing(registers, scan), (count.keys, count.undecided) if is_complete else None))
     engine.has_index = had_index
     (indexed, indexed_count), (merged, plain_count) = results
     if indexed != merged:
