@@ -100,13 +100,11 @@ class RateLimiter:
         it sends more. Without the cap, the deficit would keep growing, and this node could never send its own repairs.
         """
         self._fill(now_s)
-        lowest = (
-            min(self._bytes, -DEFICIT_MAX_S * self._bytes_per_s),
-            min(self._operations, -DEFICIT_MAX_S * self._operations_per_s),
-        )
+        bytes_min = min(self._bytes, -DEFICIT_MAX_S * self._bytes_per_s)
+        operations_min = min(self._operations, -DEFICIT_MAX_S * self._operations_per_s)
         self._spend(size_bytes, operations)
-        self._bytes = max(self._bytes, lowest[0])
-        self._operations = max(self._operations, lowest[1])
+        self._bytes = max(self._bytes, bytes_min)
+        self._operations = max(self._operations, operations_min)
 
     def wait_s(self, now_s: float) -> float:
         """Return the seconds until `take` can succeed, or 0 if it can succeed now."""

@@ -142,16 +142,22 @@ class TxnStateMachine:
             self.failure = (0, Result(UNKNOWN, code=result.code or codes.OUTCOME_EXPIRED))
             return Next.UNKNOWN
         if result.kind is not FENCED:
-            if self.failure is None or self._is_in_doubt or self.failure[1].kind is not NOT_APPLIED:
+            if self._is_in_doubt or not self._has_failed_with(NOT_APPLIED):
                 self.failure = (0, Result(UNKNOWN, code=codes.IN_DOUBT))
             mark("status-check-fails")
             return Next.UNKNOWN  # A NOT_APPLIED failure covers only this attempt; others may have taken effect.
         assert result.run >= self.run, "the current run is not fenced, and could still commit"
         self.refused_up_to = result.run
         # Without a final reply, a client that retries after the deadline could never learn the outcome.
-        if result.code == codes.DEADLINE_EXCEEDED and (self.failure is None or self.failure[1].kind is not CONFLICT):
+        if result.code == codes.DEADLINE_EXCEEDED and not self._has_failed_with(CONFLICT):
             self.failure = (0, Result(NOT_APPLIED, code=result.code, is_final=True))
         return self._restart(result.run) if self.failure is None else Next.REFUSED
+
+    def _has_failed_with(self, kind: str) -> bool:
+        if self.failure is None:
+            return False
+        _, result = self.failure
+        return result.kind is kind
 
     def _on_applied(self, result: Result) -> Next:
         self.versions[0] = result.version

@@ -331,14 +331,14 @@ class Peers:
         node = self.nodes[index]
         row = self.health_table.rows[index]
         rtt_ms = self._measures.rtt_ms(index)
-        offset = self._measures.offset_ms(index)
+        offset_ms, offset_error_ms = self._measures.offset_ms(index) or (None, None)
         is_silent = self.health_table.suspected >> index & 1
         return {
             "state": "down" if node.link is None else "silent" if is_silent else "up",
             "phi": round(self.detector.phi(index, now_s), 2),
             "rtt_ms": None if rtt_ms is None else round(rtt_ms, 3),
-            "offset_ms": None if offset is None else offset[0],
-            "offset_error_ms": None if offset is None else offset[1],
+            "offset_ms": offset_ms,
+            "offset_error_ms": offset_error_ms,
             "epoch": node.epoch,
             "load": None if node.load is None else _load_stats(node.load),
             "busy": row.is_busy,

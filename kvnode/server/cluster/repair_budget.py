@@ -69,8 +69,10 @@ class RepairBudget:
 
         A configured limit also applies to streaming, hints and anti-entropy. Those transfers then use small batches.
         """
-        self._rates = (limits.repair_bytes_per_s or BYTES_PER_S, limits.repair_operations_per_s or OPERATIONS_PER_S)
-        self.limiter = RateLimiter(self._rates[0], self._rates[1], self._clock.monotonic_s())
+        bytes_per_s = limits.repair_bytes_per_s or BYTES_PER_S
+        operations_per_s = limits.repair_operations_per_s or OPERATIONS_PER_S
+        self._rates = (bytes_per_s, operations_per_s)
+        self.limiter = RateLimiter(bytes_per_s, operations_per_s, self._clock.monotonic_s())
 
     def take(self, size_bytes: int, operations: int = 1) -> bool:
         """Return whether a repair of this cost may be sent now, and if so, deduct the cost."""
@@ -149,14 +151,17 @@ class RepairBudget:
         self.is_idle = samples <= _IDLE_SAMPLES_MAX
         limiter = self.limiter
         limiter.on_latency(p99_ms, samples)
-        used = (limiter.used_bytes, limiter.used_operations)
-        self._in_use = ((used[0] - self._used[0]) / elapsed_s, (used[1] - self._used[1]) / elapsed_s)
-        self._used = used
+        bytes_before, operations_before = self._used
+        bytes_per_s = (limiter.used_bytes - bytes_before) / elapsed_s
+        operations_per_s = (limiter.used_operations - operations_before) / elapsed_s
+        self._in_use = (bytes_per_s, operations_per_s)
+        self._used = (limiter.used_bytes, limiter.used_operations)
 
     def stats(self) -> RepairBudgetStatus:
         """Return the STATUS fields: the current repair rates, and the used and allowed fractions of the budget."""
         bytes_per_s, operations_per_s = self._in_use
-        used = max(bytes_per_s / self._rates[0], operations_per_s / self._rates[1])
+        bytes_per_s_max, operations_per_s_max = self._rates
+        used = max(bytes_per_s / bytes_per_s_max, operations_per_s / operations_per_s_max)
         if not self.is_configured:
             used = min(used, 1.0)  # transfers may exceed the rates
         return {

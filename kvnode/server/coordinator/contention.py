@@ -74,7 +74,10 @@ class Contention:
             keys[key] = self._clock.monotonic_s() + CONTENDED_S, zone
 
     def _is_contended(self, key: bytes) -> bool:
-        return key in self._keys and self._keys[key][0] > self._clock.monotonic_s()
+        if key not in self._keys:
+            return False
+        until_s, _ = self._keys[key]
+        return until_s > self._clock.monotonic_s()
 
     def advising(self, link: Link, key: bytes, callback: Callback) -> Callback:
         """Wrap `callback` so that it first tells the client on `link` when coordinators are competing for `key`."""
@@ -97,7 +100,8 @@ class Contention:
         peers = self._peers
         index = link.index
         zone = self.clients.get(link, "") if index < 0 else self._zone_of(index)
-        if zone != self._keys[key][1]:
+        _, previous_zone = self._keys[key]
+        if zone != previous_zone:
             self.mark(key, zone)
         is_peer = index >= 0 and index != peers.view.local
         if link in self.clients or is_peer:

@@ -133,12 +133,13 @@ class Handshakes:
         A permanent rejection of a member is also recorded in `rejected`.
         """
         name = fields["name"]
-        refusal = self._identities.check_handshake(fields, expected_name)
-        if refusal is None or refusal[0] == codes.CANDIDATE:
+        found = self._identities.check_handshake(fields, expected_name)
+        refusal = None if found is None else Refusal(*found)
+        if refusal is None or refusal.code == codes.CANDIDATE:
             self.rejected.pop(name, None)
-        elif refusal[0] == codes.IDENTITY_REJECTED and name in self._view.names:
-            self.rejected[name] = refusal[1]
-        return None if refusal is None else Refusal(*refusal)
+        elif refusal.code == codes.IDENTITY_REJECTED and name in self._view.names:
+            self.rejected[name] = refusal.text
+        return refusal
 
     def follow_older_placement(self, peer: dict[str, Any]) -> bool:
         """Stop spreading replicas over hosts if a peer's handshake shows that the cluster ignores hosts (R124).

@@ -24,12 +24,20 @@ _BYTES_MIN: Final = 4 * 1024
 _BYTES_MAX: Final = 64 * 1024
 
 
+class _AdmittedLock:
+    """The latest request that took or renewed a lock beyond the size limit, and the bytes reserved for that lock."""
+
+    def __init__(self, request: Request, size_bytes: int) -> None:
+        self.request = request
+        self.size_bytes = size_bytes
+
+
 class LockAllowance:
     """Tracks the locks that this node has admitted to one full store, and limits their total size."""
 
     def __init__(self, registers: Registers) -> None:
         self._registers = registers
-        self._locks: dict[bytes, tuple[Request, int]] = {}
+        self._locks: dict[bytes, _AdmittedLock] = {}
         self._bytes = 0
 
     def take(self, request: Request, key: bytes, size_bytes: int, share_bytes: int) -> bool:
@@ -40,16 +48,20 @@ class LockAllowance:
         """
         bytes_max = max(_BYTES_MIN, min(_BYTES_MAX, int(_SHARE * share_bytes)))
         if self._bytes + size_bytes > bytes_max:
-            self._locks = {each: lock for each, lock in self._locks.items() if lock[0].is_open or self._is_held(each)}
-            self._bytes = sum([lock[1] for lock in self._locks.values()])
+            self._forget_released()  # nothing reports a release, so the total may be too high until now
         if self._bytes + size_bytes > bytes_max:
             mark("lock-allowance-spent")
             return False
         before = self._locks.get(key)
-        before_bytes = 0 if before is None else before[1]
-        self._locks[key] = (request, max(size_bytes, before_bytes))
+        before_bytes = 0 if before is None else before.size_bytes
+        self._locks[key] = _AdmittedLock(request, max(size_bytes, before_bytes))
         self._bytes += max(0, size_bytes - before_bytes)
         return True
+
+    def _forget_released(self) -> None:
+        # A lock whose request is still open may not be stored yet, but will need its bytes.
+        self._locks = {key: lock for key, lock in self._locks.items() if lock.request.is_open or self._is_held(key)}
+        self._bytes = sum([lock.size_bytes for lock in self._locks.values()])
 
     def _is_held(self, key: bytes) -> bool:
         return is_lock_record(body_content(visible_body(self._registers.get(key).latest)))

@@ -68,13 +68,17 @@ class _InFlight:
 
         An answered write still counts until all writes that were admitted before it are answered too.
         """
-        while self._writes and not self._writes[0][0].is_open:
-            self._bytes -= self._writes.popleft()[1]
+        while self._writes:
+            oldest, size_bytes = self._writes[0]
+            if oldest.is_open:
+                break
+            self._writes.popleft()
+            self._bytes -= size_bytes
         return self._bytes
 
     def tick(self) -> None:
-        self._writes = deque([each for each in self._writes if each[0].is_open])
-        open_bytes = sum([each[1] for each in self._writes])
+        self._writes = deque([(request, size_bytes) for request, size_bytes in self._writes if request.is_open])
+        open_bytes = sum([size_bytes for _, size_bytes in self._writes])
         self._bytes, self._answered_bytes = open_bytes, self._bytes - open_bytes
 
 

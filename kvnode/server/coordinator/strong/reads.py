@@ -343,7 +343,8 @@ class StrongReads:
         else:
             mark("fetched-state-lacks-record")
             return WAIT  # all replicas were asked, and `_check_hedges` ends the wait if none sends the record
-        if self._registers.commit(reading.key, ballot, record)[1] is Verdict.FLOOR:
+        _, verdict = self._registers.commit(reading.key, ballot, record)
+        if verdict is Verdict.FLOOR:
             mark("fetched-record-below-floor")
             return ROUND
         self._statistics.read_repairs += 1

@@ -323,11 +323,11 @@ class Recovery:
             else:
                 callback()
         for waiters in list(self._waiting.values()):
-            late = [waiter for waiter in waiters if 0.0 < waiter[0] < now_s]
-            for waiter in late:
+            late = [(until_s, on_end) for until_s, on_end in waiters if 0.0 < until_s < now_s]
+            for until_s, on_end in late:
                 mark("recovery-outlasts-request")
-                waiters.remove(waiter)
-                waiter[1](False)
+                waiters.remove((until_s, on_end))
+                on_end(False)
         later, self._later = self._later, []
         if later:
             self._next += later

@@ -741,7 +741,7 @@ class Strong(QueueOwner):
         placement = queue.placement
         identity = round_.operations[0].identity
         if step is _CHOSEN:
-            verdict = self._registers.commit(key, round_.ballot, round_.record)[1]
+            _, verdict = self._registers.commit(key, round_.ballot, round_.record)
             self._commits.add(key, round_.ballot, placement)
             # A promise is valid only in its epoch (R40), and the next round needs a local replica to check (R212).
             if may_coordinate(self._view, placement) and identity != ANCHOR and verdict is not _FLOOR:
@@ -751,7 +751,8 @@ class Strong(QueueOwner):
             return Verdict.REPEAT
         if identity:
             self._commits.remind(key, round_.base_ballot, placement)
-        return self._registers.commit(key, round_.base_ballot, round_.base)[1]
+        _, verdict = self._registers.commit(key, round_.base_ballot, round_.base)
+        return verdict
 
     def _accept_above_floor(self, queue: KeyQueue, reads: list[Operation]) -> None:
         """Propose the key's value again at a higher ballot, and then repeat `reads`.

@@ -305,7 +305,7 @@ class AntiEntropy:
     def _until_equal(self, delivery: Delivery, ranges: list[Range], store: str, manual: ManualRepair) -> Waiting[bool]:
         """Repair `ranges` until they match or progress stops. Return False if the peer is silent, busy or not ready."""
         partner = self._partners[delivery.index]
-        has_dropped = self._hints.backlog(delivery.index)[1]
+        _, has_dropped = self._hints.backlog(delivery.index)
         is_thorough = manual.is_running or partner.is_thorough_due or has_dropped
         for attempt in range(_ROUNDS_MAX):
             differing = yield from self._differing(delivery, ranges)
@@ -494,12 +494,11 @@ class AntiEntropy:
         The peer sends its newer records, and this node then sends those that the peer lacks.
         """
         removals = self._responder.removals
+        after, last = bounds
 
         def make(number: int, epoch: int) -> m.TreeKeys:
             listed = b"".join(summaries)
-            return replace(
-                head, number=number, epoch=epoch, keys=listed, after=bounds[0], last=bounds[1], removals=removals
-            )
+            return replace(head, number=number, epoch=epoch, keys=listed, after=after, last=last, removals=removals)
 
         reply = yield from self._responder.request(delivery, make)
         if not isinstance(reply, m.TreeKeysReply):

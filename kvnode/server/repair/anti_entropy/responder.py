@@ -253,17 +253,18 @@ class Responder:
         """Yield the keys under the given Merkle tree nodes, as lists of (key, position, state).
 
         The tree is the one for `partition` and the replication factor `copies`. Only keys with
-        `bounds[0] < key <= bounds[1]` are read, and an empty bound means no limit. Between two lists, the generator
-        yields a number of seconds for which the caller must pause.
+        `after < key <= last` are read, where `bounds` is `(after, last)` and an empty bound means no limit. Between two
+        lists, the generator yields a number of seconds for which the caller must pause.
         """
         trees = self._trees
         prefix = partition_prefix(partition)
         head = prefix + store.encode() + b"\0" if store else b""
-        after = bounds[0] or prefix
+        after, last = bounds
+        after = after or prefix
         is_last = False
         shift = 64 - level
         while not is_last:
-            rows, is_last = trees.slice(prefix, after, is_shown=True, last=bounds[1])
+            rows, is_last = trees.slice(prefix, after, is_shown=True, last=last)
             found = []
             for key, key_state in rows:
                 position = key_position(key)
@@ -376,9 +377,10 @@ class Responder:
         if self._view.membership.is_joint:
             self._take_settled([records[at] for at in codec.unpack_numbers(message.settled, len(records))])
             unsettled = self._known_as_unsettled(link, message, records)
-        changed = self._acceptor.take(link, unsettled, self.removals, is_hint=False)[1]
+        _, changed = self._acceptor.take(link, unsettled, self.removals, is_hint=False)
         if len(unsettled) < len(records):
-            changed += self._acceptor.take(link, records, message.removals, is_hint=False)[1]
+            _, also_changed = self._acceptor.take(link, records, message.removals, is_hint=False)
+            changed += also_changed
         self.repaired += changed
         self._budget.rest_after(began_s)
         reply = m.RecordsReply(message.number, changed)
