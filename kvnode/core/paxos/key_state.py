@@ -149,7 +149,8 @@ class WorkingState:
     def edit(self, steps: tuple[Edit, ...], created_at_ms: int) -> tuple[int, Version]:
         """Apply all steps of one operation, or none of them. Return a tuple of an outcome code and the new version.
 
-        A first-write (CHECK_ABSENT) needs a key without a value, and an ETag (CHECK_ETAG) a value with that version.
+        A first-write needs a key without a value (`_first_write_fails`), and an ETag needs a value with that version
+        (`_etag_fails`).
 
         The outcome code is one of these constants from `dedup`:
         - APPLIED: the key has changed.
@@ -166,13 +167,8 @@ class WorkingState:
         expires_at_ms = expiry_ms(self.body) if content else 0
         for step in steps:
             total = None if step.amount is None else _sum(content, step.amount, step.least, step.most)
-            if (
-                (step.check == CHECK_ABSENT and content)
-                or (step.check == CHECK_ETAG and not (content and self.content and step.version == self.version))
-                or (step.check == CHECK_STILL_ABSENT and (content or not self.is_still_absent(step.version)))
-                or (step.amount is not None and total is None)
-                or (not content and _needs_value(step))
-            ):
+            add_fails = step.amount is not None and total is None
+            if add_fails or self._precondition_fails(step, content):
                 return dedup.REFUSED, NO_VERSION_PADDED
             if step.only_checks:
                 continue
@@ -202,6 +198,25 @@ class WorkingState:
             self.set(content, expires_at_ms, created_at_ms)
         return (dedup.APPLIED, self.version) if total is None else (dedup.ADDED, with_sum(self.version, total))
 
+    def _precondition_fails(self, step: Edit, content: bytes) -> bool:
+        """Return whether the key fails the check of `step`. `content` is its value after the earlier steps."""
+        lacks_value = not content and _needs_value(step)
+        return (
+            lacks_value
+            or _first_write_fails(step, content)
+            or self._etag_fails(step, content)
+            or self._still_absent_fails(step, content)
+        )
+
+    def _etag_fails(self, step: Edit, content: bytes) -> bool:
+        """Return whether `step` has an ETag other than the version of the key's value."""
+        # A tombstone has a version too, so the key needs a value: before the operation, and after its earlier steps.
+        return step.check == CHECK_ETAG and not (content and self.content and step.version == self.version)
+
+    def _still_absent_fails(self, step: Edit, content: bytes) -> bool:
+        """Return whether `step` follows a read that found no value, and the key has been written since (R205)."""
+        return step.check == CHECK_STILL_ABSENT and (bool(content) or not self.is_still_absent(step.version))
+
     def is_still_absent(self, version: Version) -> bool:
         """Return whether the key has no value, and no visible tombstone other than that with `version` (R205)."""
         return not self.content and (version_is_absent(self.version) or self.version in (version, self.settled_version))
@@ -217,15 +232,18 @@ class WorkingState:
 
         Return the outcome code for the deduplication table, and the new version.
         """
-        if (step.check == CHECK_ABSENT and self.content) or (
-            step.check == CHECK_ETAG and not (self.content and step.version == self.version)
-        ):
+        if _first_write_fails(step, self.content) or self._etag_fails(step, self.content):
             return dedup.REFUSED, NO_VERSION_PADDED
         try:
             is_changed = self.do(op, created_at_ms)
         except crdt.LimitExceeded:
             return dedup.REFUSED, NO_VERSION_PADDED
         return (dedup.APPLIED, self.version) if is_changed else (dedup.UNCHANGED, NO_VERSION_PADDED)
+
+
+def _first_write_fails(step: Edit, content: bytes) -> bool:
+    """Return whether `step` is a first-write, and the key already has a value."""
+    return step.check == CHECK_ABSENT and bool(content)
 
 
 def _needs_value(step: Edit) -> bool:
