@@ -52,7 +52,7 @@ class WritePlan(NamedTuple):
     (CHECK_*) of a put.
 
     An eventual write is sent as a `Write` message, for which a `w` of 0 means one copy on any node. With
-    `exactly_once`, it first obtains a timestamp, so that it can be retried safely (R25).
+    `exactly_once`, it first obtains a stamp, so that it can be retried safely (R25).
     """
 
     strong: bool

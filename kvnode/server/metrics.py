@@ -20,10 +20,10 @@ from kvnode.server.runtime import Clock
 _SAMPLES: Final = 1024
 _SAMPLE_EVERY: Final = 8
 STATUS: Final = "status"
-"""The value of the `kind` label for status, timestamp, watch and maintenance requests.
+"""The value of the `kind` label for status, stamp, watch and maintenance requests.
 
 The operation counts exclude these requests. Otherwise monitoring would count itself, and a write that first requests
-its timestamp would count twice.
+its stamp would count twice.
 """
 NO_STORE: Final = "none"
 """The `store_class` label of a request whose store is unknown. The label is normally the store's type.

@@ -13,7 +13,7 @@ import pytest
 from simulation.small import CONFIG, inside, run, serving
 
 import kvclient
-from kvclient.wire.values import version_stamp_ms
+from kvclient.wire.values import version_timestamp_ms
 from kvnode.config import StoreConfig
 from kvnode.core.marks import mark_counts
 from kvnode.testing.simulation.world import SimWorld
@@ -49,7 +49,7 @@ async def test_a_converted_put_returns_the_item_that_is_stored(world: SimWorld) 
         async with repeating(lambda: kv.incr("k", 0), lambda: kv.incr("k", 0)):
             item = await kv.put("k", 5, ttl=100)
         stored = await kv.get("k", consistency="strong")
-    assert version_stamp_ms(item.version) == 0, "the put was not converted"
+    assert version_timestamp_ms(item.version) == 0, "the put was not converted"
     assert (item.value, item.expires_at) == (stored.value, stored.expires_at)
     assert (item.expires_at - item.created_at).total_seconds() == 100
 

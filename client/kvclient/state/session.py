@@ -23,7 +23,7 @@ from typing import Final
 from xxhash import xxh3_64_digest
 
 from kvclient.errors import InvalidRequest
-from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version, name_hash, version_stamp_ms
+from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version, name_hash, version_timestamp_ms
 
 SEEN_KEYS_MAX: Final = 1024
 """Maximum number of keys whose observed versions a session remembers."""
@@ -163,7 +163,7 @@ class SessionVersions:
         Return "" if there is no such write, or if a quorum is known to have it.
         """
         known = self._keys.get(name_hash(name))
-        return known.holder if known is not None and known.holder and version_stamp_ms(known.version) else ""
+        return known.holder if known is not None and known.holder and version_timestamp_ms(known.version) else ""
 
     def on_strong_result(self, name: bytes, version: Version) -> None:
         """Record that a strong operation returned `version` for the key `name`.

@@ -247,7 +247,7 @@ class BatchCalls(KeyCalls[V]):
 
         def prepare(key: str) -> Call[Item]:
             call = self._defaults.delete(key, None, consistency, None, None, w, timeout, None, None)
-            count_and_delete.use_timestamp(call, listed[key])
+            count_and_delete.use_stamp(call, listed[key])
             return call
 
         raise_write_error(await self._write_many(listed, prepare, "delete", {"consistency": consistency, "w": w}))

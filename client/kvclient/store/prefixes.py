@@ -241,7 +241,7 @@ class PrefixCalls(BatchCalls[V]):
         self._defaults.follow_settings()
         plan = self._defaults.plans.for_write(consistency, None, w)
         # A delete with a higher W may need its version from a quorum, which a scan cannot give (R178).
-        timestamps = not plan.strong and plan.w <= 1 and self._is_inherited(KeyCalls.delete)
+        with_stamps = not plan.strong and plan.w <= 1 and self._is_inherited(KeyCalls.delete)
         timeout_s = self._defaults.timeout(timeout)
         complete = self._defaults.plans.level(consistency) != "eventual"
         if start is None:  # no key with the prefix can match
@@ -250,7 +250,7 @@ class PrefixCalls(BatchCalls[V]):
         check = self._check(ReadPlan(int(complete), r), timeout_s)
         own = self._own_writes(timeout_s, complete)
         listed = delete_listing.pages(
-            self._pool, own, self._name, start, timeout_s, check, glob=glob, complete=complete, timestamps=timestamps
+            self._pool, own, self._name, start, timeout_s, check, glob=glob, complete=complete, with_stamps=with_stamps
         )
         return await count_and_delete.delete_pages(listed, partial(self._delete_page, consistency, w, timeout))
 

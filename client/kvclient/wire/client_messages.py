@@ -276,10 +276,10 @@ includes each store that has such a key.
 SCAN_HEADERS: Final = 64
 """Scan option, with SCAN_VALUES: return only each value's version, times and type, without its data (R107)."""
 SCAN_TIMESTAMPS: Final = 256
-"""Scan option: return a fresh write timestamp for each key instead of its value (R107).
+"""Scan option: return a fresh stamp for each key instead of its value (R107).
 
-A later eventual write of the key can use that timestamp, and so needs no `GetTimestamp` request. The node may return
-empty bytes in place of a timestamp. This option is an alternative to SCAN_VALUES.
+A later eventual write of the key can use that stamp, and so needs no `GetTimestamp` request. The node may return
+empty bytes in place of a stamp. This option is an alternative to SCAN_VALUES.
 """
 SCAN_SIZES: Final = 512
 """Scan option, with SCAN_VALUES: return each key's size in place of its value, as 4 big-endian bytes.
@@ -390,11 +390,11 @@ class Write(Message, tag=12):
     token: Version
     """The latest version of the key that the client has observed, or empty."""
     stamp: bytes
-    """The timestamp from `TimestampReply`, or empty to have the node assign one."""
+    """The stamp from `TimestampReply`, or empty to have the node assign one."""
 
 
 class GetTimestamp(Message, tag=13):
-    """Request an HLC timestamp for the `Write` that follows (R25). Reply: `TimestampReply`."""
+    """Request a stamp, which holds the version of the `Write` that follows (R25). Reply: `TimestampReply`."""
 
     number: int
     name: bytes
@@ -791,7 +791,7 @@ class Result(Message, tag=24):
 
 
 class TimestampReply(Message, tag=25):
-    """The reply to `GetTimestamp`: a timestamp to send unchanged in `Write`."""
+    """The reply to `GetTimestamp`: the stamp to send in `Write`."""
 
     number: int
     stamp: bytes

@@ -31,7 +31,7 @@ from typing import Annotated, Any, Final, NamedTuple, NewType
 
 import msgspec
 
-from kvclient.wire.values import BALLOT_BYTES, EMPTY_CRDT, TAG_JSON, Version, version_stamp_ms
+from kvclient.wire.values import BALLOT_BYTES, EMPTY_CRDT, TAG_JSON, Version, version_timestamp_ms
 
 Actor = NewType("Actor", bytes)
 DotValue = tuple[str, Any]
@@ -143,7 +143,7 @@ def written_ms(actors: Iterable[Actor], version: Version, expiry_set_ms: int) ->
     # The header dates a value's first operation. If that was a restore, only the header has the original time.
     if all(actor.startswith(timestamp) for actor in actors):
         return expiry_set_ms
-    return max(expiry_set_ms, version_stamp_ms(version))
+    return max(expiry_set_ms, version_timestamp_ms(version))
 
 
 # -- operands

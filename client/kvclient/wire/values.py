@@ -208,7 +208,7 @@ def stamp_unpack(stamp: bytes) -> tuple[Version, bool]:
     return Version(stamp[1:STAMP_BYTES]), bool(stamp[0] & ENTRY_ABSENT)
 
 
-def version_stamp_ms(version: Version) -> int:
+def version_timestamp_ms(version: Version) -> int:
     """Return the time at which an eventual write's version was issued, in Unix milliseconds.
 
     The time comes from the version's hybrid logical clock (HLC) timestamp. It is 0 for a strong write's version.

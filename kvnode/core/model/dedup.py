@@ -115,15 +115,15 @@ class Completed(ValueObject):
     version and times.
     """
 
-    __slots__ = ("deadline_ms", "result", "sequence", "stamped")
-    __match_args__: ClassVar[tuple[str, ...]] = ("result", "deadline_ms", "stamped")
+    __slots__ = ("deadline_ms", "result", "sequence", "version_and_time")
+    __match_args__: ClassVar[tuple[str, ...]] = ("result", "deadline_ms", "version_and_time")
 
-    def __init__(self, result: int, deadline_ms: int, stamped: bytes, sequence: int = 0) -> None:
+    def __init__(self, result: int, deadline_ms: int, version_and_time: bytes, sequence: int = 0) -> None:
         self.sequence = sequence
         """The operation's sequence number, once the outcome is in a table."""
         self.result = result
         self.deadline_ms = deadline_ms
-        self.stamped = stamped
+        self.version_and_time = version_and_time
         """The version that the operation wrote and the operation's issue time, packed into the size of one version.
 
         A version is (ballot, timestamp, index). The issue time takes the timestamp field, which a strong write leaves
@@ -137,21 +137,21 @@ class Completed(ValueObject):
     @property
     def version(self) -> Version:
         """The version that the operation wrote, or all zeros if none. For an add, it includes the sum."""
-        stamped = self.stamped
+        packed = self.version_and_time
         if self.result == ADDED:
-            ballot = stamped[:_SPARE_AT] + bytes(2) + stamped[_SPARE_END:_ISSUED_AT]
-            return Version(ballot + stamped[_ISSUED_END:] + bytes(6) + stamped[_SPARE_AT:_SPARE_END])
-        return Version(stamped[:_ISSUED_AT] + _NO_TIMESTAMP + stamped[_ISSUED_END:])
+            ballot = packed[:_SPARE_AT] + bytes(2) + packed[_SPARE_END:_ISSUED_AT]
+            return Version(ballot + packed[_ISSUED_END:] + bytes(6) + packed[_SPARE_AT:_SPARE_END])
+        return Version(packed[:_ISSUED_AT] + _NO_TIMESTAMP + packed[_ISSUED_END:])
 
     @property
     def run(self) -> int:
         """The highest attempt number that this outcome prevents from committing. Only a FENCED transaction has one."""
-        return int.from_bytes(self.stamped[-8:], "big")
+        return int.from_bytes(self.version_and_time[-8:], "big")
 
     @property
     def issued_ms(self) -> int:
         """When the operation was issued. For old-format entries without an issue time, this is the deadline."""
-        return read_u64(self.stamped, _ISSUED_AT) or self.deadline_ms
+        return read_u64(self.version_and_time, _ISSUED_AT) or self.deadline_ms
 
 
 def completed(result: int, issued_ms: int, deadline_ms: int, version: Version = NO_VERSION_PADDED) -> Completed:
@@ -367,7 +367,7 @@ class DedupTable:
                     kept.append(known)
             own.outcomes = kept
             at = _position(kept, sequence)
-        outcome = Completed(outcome.result, outcome.deadline_ms, outcome.stamped, sequence)
+        outcome = Completed(outcome.result, outcome.deadline_ms, outcome.version_and_time, sequence)
         if own is not None and at >= 0:
             own.outcomes[at] = outcome
             self._soonest_ms = min(self._soonest_ms, outcome.deadline_ms)
@@ -423,7 +423,7 @@ def _write_entry(writer: BytesWriter, series: bytes, first_incomplete: int, outc
     write_u64(writer, outcome.sequence)
     writer.append(outcome.result)
     write_u64(writer, outcome.deadline_ms)
-    writer.write(_fitted(outcome.stamped, VERSION_BYTES))
+    writer.write(_fitted(outcome.version_and_time, VERSION_BYTES))
 
 
 def _fitted(field: bytes, size: int) -> bytes:
@@ -442,7 +442,7 @@ def _position(outcomes: list[Completed], sequence: int) -> int:
 def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
     """Return `outcome`, but take the deadline and the issue time from `replaced` wherever its time is later."""
     if replaced.deadline_ms > outcome.deadline_ms:
-        outcome = Completed(outcome.result, replaced.deadline_ms, outcome.stamped)
+        outcome = Completed(outcome.result, replaced.deadline_ms, outcome.version_and_time)
     if replaced.issued_ms > outcome.issued_ms:
         outcome = completed(outcome.result, replaced.issued_ms, outcome.deadline_ms, outcome.version)
     return outcome

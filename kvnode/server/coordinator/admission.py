@@ -18,7 +18,7 @@ from msgspec.structs import astuple
 
 from kvclient.wire import codes
 from kvclient.wire.crdt import TAG_COUNTER
-from kvclient.wire.values import NO_VERSION, STAMP_BYTES, VERSION_BYTES, Version, stamp_unpack, version_stamp_ms
+from kvclient.wire.values import NO_VERSION, STAMP_BYTES, VERSION_BYTES, Version, stamp_unpack, version_timestamp_ms
 from kvclient.wire.write_flags import TAKES_TURNS, is_converted
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.marks import mark
@@ -469,7 +469,7 @@ class Admission:
 
     def _predates_restore(self, stamp: bytes) -> bool:
         """Return whether the lost cluster issued an eventual write's version, which a restored value may supersede."""
-        return len(stamp) == STAMP_BYTES and self._restore_time.is_after(version_stamp_ms(stamp_unpack(stamp)[0]))
+        return len(stamp) == STAMP_BYTES and self._restore_time.is_after(version_timestamp_ms(stamp_unpack(stamp)[0]))
 
     def _write_token_counter(self, request: Request, placement: Placement, message: m.Write) -> None:
         """Convert an eventual write of a fencing token counter to a strong write, and run it (R81).
@@ -512,13 +512,13 @@ class Admission:
         if not (self._crdts.is_stuck and self._pass_on(request, placement, merge, on_item)):
             self._crdts.merge(request, key, placement, max(1, w), deadline_s, crdt_op)
 
-    def _get_timestamp(self, request: Request, placement: Placement, message: m.GetTimestamp, w: int = 1) -> None:
+    def _get_stamp(self, request: Request, placement: Placement, message: m.GetTimestamp, w: int = 1) -> None:
         write = self._eventual_write(request, placement, message.name, message.timeout_ms, w, message.token)
         self._eventual.issue_stamp(write)
 
-    def _get_quorum_timestamp(self, request: Request, placement: Placement, message: m.GetQuorumTimestamp) -> None:
+    def _get_quorum_stamp(self, request: Request, placement: Placement, message: m.GetQuorumTimestamp) -> None:
         request.kind = _KINDS[m.Write]  # a failure ends the write, and must be counted as its failure
-        self._get_timestamp(request, placement, message, message.w)
+        self._get_stamp(request, placement, message, message.w)
 
     def _eventual_write(
         self, request: Request, placement: Placement, name: bytes, timeout_ms: int, w: int, token: Version
@@ -716,7 +716,7 @@ def _is_only_attempt(message: Any) -> bool:
     rejected, an earlier one may still have been applied, because limits differ between nodes and over time.
 
     The result is False for a retry. It is also False for an eventual write, because the client may have sent that write
-    before with the same timestamp.
+    before with the same stamp.
     """
     return message.attempt == 1 if isinstance(message, m.Mutate) else not isinstance(message, m.Write)
 
@@ -754,8 +754,8 @@ _PATHS: Final[dict[type[Message], Callable[[Admission, Request, Placement, Any],
     m.SessionGet: Admission._get_for_session,
     m.Mutate: Admission._mutate,
     m.Write: Admission._write,
-    m.GetTimestamp: Admission._get_timestamp,
-    m.GetQuorumTimestamp: Admission._get_quorum_timestamp,
+    m.GetTimestamp: Admission._get_stamp,
+    m.GetQuorumTimestamp: Admission._get_quorum_stamp,
     m.Merge: Admission._merge,
     m.Explain: Admission._explain,
     m.Watch: Admission._watch,

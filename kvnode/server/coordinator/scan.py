@@ -209,7 +209,7 @@ class Scans:
             self._recover(request, scan, fresh, attempted)
             return
         if scan.options & m.SCAN_TIMESTAMPS:
-            page = [(listed, self._timestamp(f"{scan.store}\0{listed}".encode())) for listed, _ in page]
+            page = [(listed, self._stamp(f"{scan.store}\0{listed}".encode())) for listed, _ in page]
         if more == m.MORE_AFTER_CURSOR:
             if scan.options & m.SCAN_STEPS:
                 page.append((reader.reached, b""))
@@ -224,8 +224,8 @@ class Scans:
                 return
         request.reply(m.Page(request.number, page, more))
 
-    def _timestamp(self, name: bytes) -> bytes:
-        """Return a timestamp for an eventual write of the key `name`, or empty bytes if none can be issued now."""
+    def _stamp(self, name: bytes) -> bytes:
+        """Return a stamp for an eventual write of the key `name`, or empty bytes if none can be issued now."""
         return self._eventual.stamp_if_clear(self._view.of(name).prefix + name)
 
     def _count(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Any
 
-from kvclient.wire.values import Version, format_etag, parse_etag, version_stamp_ms
+from kvclient.wire.values import Version, format_etag, parse_etag, version_timestamp_ms
 from kvnode.core.model.version import (
     ABSENT_VERSION,
     version_supersedes_nothing,
@@ -101,4 +101,4 @@ def _time_in(version: Version) -> int:
     """
     if version_supersedes_nothing(version):
         return version_timestamp(version)  # it holds plain milliseconds
-    return version_stamp_ms(version)
+    return version_timestamp_ms(version)

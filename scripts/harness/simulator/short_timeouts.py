@@ -27,7 +27,7 @@ KEPT_MS: Final = 500
 """How long outcomes are kept after their deadlines. Replaces `dedup.KEEP_AFTER_DEADLINE_MS`."""
 _WAITS: Final[tuple[tuple[Any, str, float], ...]] = (
     (dedup, "KEEP_AFTER_DEADLINE_MS", KEPT_MS),
-    (count_and_delete, "TIMESTAMP_AGE_MS_MAX", 300),  # like the real limit, about a sixth of the smallest gc_grace
+    (count_and_delete, "STAMP_AGE_MS_MAX", 300),  # like the real limit, about a sixth of the smallest gc_grace
     (purge, "_QUIET_S", 0.2),
     (purge, "_RETRY_S", 1.0),
     (purge_steps, "_REPLY_TIMEOUT_S", 1.0),

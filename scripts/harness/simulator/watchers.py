@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 import kvclient
 from kvclient.errors import KvError
-from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
+from kvclient.wire.values import NO_VERSION, Version, version_timestamp_ms
 from kvnode.core.model.version import version_base_ballot, version_text
 from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.violation import fail_check
@@ -70,6 +70,8 @@ class Watcher:
         """Return whether `version` may follow a higher version: that one was an unreplicated eventual write, or was
         purged.
         """
-        is_lost = version_stamp_ms(self._latest) and version_base_ballot(version) == version_base_ballot(self._latest)
+        is_lost = version_timestamp_ms(self._latest) and version_base_ballot(version) == version_base_ballot(
+            self._latest
+        )
         is_purged = self._context.oracle.tombstones.version(self._context.row_key(self.key)) >= self._latest
         return bool(is_lost) or is_purged

@@ -146,7 +146,7 @@ class NodeConnection(FramedProtocol):
             size: Length of the request's content or, for a read, of the value that is expected.
             hedge: The request's hedging class. Unless it is NEVER, the future may resolve to `Late`.
             wait_for_reply: Keep waiting if the node becomes suspected, because the request cannot be retried elsewhere.
-            write: If `message` is a `GetTimestamp`, the write to fill in and send when the timestamp arrives. The
+            write: If `message` is a `GetTimestamp`, the write to fill in and send when the stamp arrives. The
                 future then resolves to the reply to that write.
 
         Raises:
@@ -367,7 +367,7 @@ class NodeConnection(FramedProtocol):
             if type(message) in replies:
                 requests.resolve(message.number, message)
             elif type(message) is _TIMESTAMP_REPLY and self.is_open:
-                self.on_timestamp(message.number, message)
+                self.on_stamp(message.number, message)
             elif not self._receive_other(message):
                 return
         if self._small.count or self._large.count:
@@ -416,8 +416,8 @@ class NodeConnection(FramedProtocol):
         self._end_confirming()
         self.health.outlier.note_probe(is_timely=now_s - sent_s <= self.hedges.policy.delays_s[READ])
 
-    def on_timestamp(self, number: int, reply: m.TimestampReply) -> None:
-        """Send the write that was waiting for this timestamp. If its caller has given up, the write is never sent.
+    def on_stamp(self, number: int, reply: m.TimestampReply) -> None:
+        """Send the write that was waiting for this stamp. If its caller has given up, the write is never sent.
 
         A refusal, or a reply to the write itself, goes to the caller.
         """
@@ -438,7 +438,7 @@ class NodeConnection(FramedProtocol):
         self._send(write, self._is_alone)
 
     def _postpone(self, number: int, entry: Pending, write: m.Write) -> None:
-        """Make a write that has received its timestamp wait for the send buffer."""
+        """Make a write that has received its stamp wait for the send buffer."""
         size = len(write.content)
         try:
             self._queue(size).add(Waiting(entry, write, size, size), self.name)

@@ -203,7 +203,7 @@ class DirectPool:
                 self._unwatch(connection)
                 node.give_back(connection, monotonic_s())
                 if isinstance(reply, m.TimestampReply):
-                    node.link.on_timestamp(number, reply)
+                    node.link.on_stamp(number, reply)
                 else:
                     node.link.requests.resolve(number, reply)
             else:

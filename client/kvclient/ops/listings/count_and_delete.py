@@ -21,17 +21,17 @@ from kvclient.ops.requests.call import Call, EventualWrite
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.first_error import raise_first_error, widen_outcome
 from kvclient.wire.client_messages import MIN_VERSION_NO_VALUES, SCAN_COUNT, SCAN_MARKS, Counted, CountedInPart, Scan
-from kvclient.wire.values import STAMP_BYTES, stamp_unpack, version_stamp_ms
+from kvclient.wire.values import STAMP_BYTES, stamp_unpack, version_timestamp_ms
 from kvclient.wire.write_flags import stamp_replaceable
 
 Exists = Callable[[str], Awaitable[bool]]
 """A test of whether a key exists."""
 Page = dict[str, bytes]
-"""A batch of keys to delete. Maps each key to a timestamp that a node assigned for the delete, or to empty bytes."""
-TIMESTAMP_AGE_MS_MAX: Final = 10_000
-"""Maximum age at which `delete_prefix` still uses a write timestamp that its scan fetched in advance.
+"""A batch of keys to delete. Maps each key to a stamp that a node assigned for the delete, or to empty bytes."""
+STAMP_AGE_MS_MAX: Final = 10_000
+"""Maximum age at which `delete_prefix` still uses a stamp that its scan fetched in advance.
 
-Nodes reject an eventual write whose timestamp is older than `gc_grace` (R37), so this limit is well below the smallest
+Nodes reject an eventual write whose stamp is older than `gc_grace` (R37), so this limit is well below the smallest
 allowed `gc_grace`.
 """
 BATCH_KEYS: Final = 2048
@@ -137,10 +137,10 @@ def check_deletable(prefix: str | None, match: str | None, *, everything: bool) 
         raise InvalidRequest(f"{cause} delete every key of the store: pass everything=True to confirm")
 
 
-def use_timestamp(call: Call[Item], stamp: bytes) -> None:
-    """Give the unsent eventual delete `call` the timestamp `stamp`, which a scan has fetched in advance.
+def use_stamp(call: Call[Item], stamp: bytes) -> None:
+    """Give the unsent eventual delete `call` the stamp `stamp`, which a scan has fetched in advance.
 
-    This saves the delete a round trip. The timestamp is ignored if it is too old. It is also ignored unless it is newer
+    This saves the delete a round trip. The stamp is ignored if it is too old. It is also ignored unless it is newer
     than the last version of the key that the client has seen (R50).
     """
     if len(stamp) == STAMP_BYTES and isinstance(call, EventualWrite) and (link := call.link) is not None:
@@ -148,7 +148,7 @@ def use_timestamp(call: Call[Item], stamp: bytes) -> None:
         version = stamp_unpack(stamp)[0]
         if (
             version > message.token
-            and link.clock.time_ms(call.began_s) - version_stamp_ms(version) < TIMESTAMP_AGE_MS_MAX
+            and link.clock.time_ms(call.began_s) - version_timestamp_ms(version) < STAMP_AGE_MS_MAX
         ):
             message.stamp = stamp_replaceable(stamp)
 

@@ -36,16 +36,16 @@ _log = logging.getLogger("kvclient.ops.scan")
 
 async def pages(
     pool: ConnectionPool, own: OwnWrites, store: str, prefix: str, timeout_s: float, exists: Exists,
-    *, glob: Glob | None, complete: bool, timestamps: bool,
+    *, glob: Glob | None, complete: bool, with_stamps: bool,
 ) -> AsyncIterator[Page]:  # fmt: skip
     """Yield pages of the keys under `prefix` that match `glob`, if there is one, and must be deleted.
 
     With `complete`, the scan reads a quorum instead of one replica. The callback `exists` must test a key with the same
-    consistency. With `timestamps`, a single-replica scan also fetches a write timestamp for each key, so that each
+    consistency. With `with_stamps`, a single-replica scan also fetches a stamp for each key, so that each
     delete needs one round trip less.
     """
     scan = scans.headers(
-        pool, store, prefix, timeout_s, plan=READ_QUORUM if complete else ONE_REPLICA, timestamps=timestamps
+        pool, store, prefix, timeout_s, plan=READ_QUORUM if complete else ONE_REPLICA, with_stamps=with_stamps
     )
     shares = holdings(pool, store, prefix)
     nodes = [_listed_by(pool, node, store, prefix, timeout_s, held) for node, held in shares.items()]

@@ -209,7 +209,7 @@ async def _rows(reader: ScanReader, partitions: Sequence[int] = ()) -> AsyncGene
 
 async def headers(
     pool: ConnectionPool, store: str, prefix: str, timeout_s: float,
-    *, plan: ReadPlan, timestamps: bool = False, waits_for_replicas: bool = True,
+    *, plan: ReadPlan, with_stamps: bool = False, waits_for_replicas: bool = True,
 ) -> AsyncGenerator[list[Row], None]:  # fmt: skip
     """Yield pages of (key, metadata) tuples for the keys under `prefix`, without the internal keys of locks (R107).
 
@@ -217,10 +217,10 @@ async def headers(
 
     - If `plan` asks for several replicas, the metadata is the key's encoded version and times, or is empty if the key
       needs a read of its own. Without `waits_for_replicas`, the scan waits only briefly for them to connect.
-    - With only `timestamps`, the metadata may be a timestamp for a later eventual write of the key.
+    - With only `with_stamps`, the metadata may be a stamp for a later eventual write of the key.
     - With neither, the metadata is empty.
     """
-    options = SCAN_VALUES | SCAN_HEADERS if plan != ONE_REPLICA else SCAN_TIMESTAMPS if timestamps else 0
+    options = SCAN_VALUES | SCAN_HEADERS if plan != ONE_REPLICA else SCAN_TIMESTAMPS if with_stamps else 0
     listing = ScanReader(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
     if plan != ONE_REPLICA:
         listing.consult(plan)

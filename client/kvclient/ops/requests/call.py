@@ -52,7 +52,7 @@ from kvclient.wire.values import (
     body_pack,
     body_version,
     name_hash,
-    version_stamp_ms,
+    version_timestamp_ms,
 )
 from kvclient.wire.write_flags import CONVERTIBLE, NOT_CONVERTIBLE, converted_timeout_ms, mark_converted
 
@@ -91,8 +91,8 @@ def send_write(
     """Send one attempt of a write, and return an awaitable for its reply.
 
     `may_repeat` means that the write is safe to repeat, so an overdue attempt may be hedged on another replica (R104).
-    A repeatable eventual `Write` needs a timestamp, and first requests one from the node if it has none. Until the
-    timestamp arrives, the write has had no effect, even if the connection fails (R25).
+    A repeatable eventual `Write` needs a stamp, and first requests one from the node if it has none. Until the
+    stamp arrives, the write has had no effect, even if the connection fails (R25).
     """
     if not may_repeat:
         return send(context, link, message, deadline_s, len(message.content), NEVER, True)
@@ -112,11 +112,11 @@ def send_write(
     return send(context, link, request, deadline_s, len(content), hedge, False, message)
 
 
-def can_get_timestamp(context: ClientContext, name: bytes, w: int) -> bool:
-    """Return whether an eventual write can get its timestamp from a node in advance, which makes it safe to retry.
+def can_get_stamp(context: ClientContext, name: bytes, w: int) -> bool:
+    """Return whether an eventual write can get its stamp from a node in advance, which makes it safe to retry.
 
-    Only the key's replicas assign timestamps. With w="any" (0) and no reachable replica, the write is therefore sent
-    once, without a timestamp.
+    Only the key's replicas assign stamps. With w="any" (0) and no reachable replica, the write is therefore sent
+    once, without a stamp.
     """
     return w > 0 or context.router.has_owner(name)
 
@@ -392,7 +392,7 @@ class StrongKeyWrite(StrongWrite[Item]):
 class EventualWrite(Call[Item]):
     """An eventual put or, with empty content, a delete.
 
-    With `exactly_once`, a node first assigns a timestamp, which every attempt reuses (R25). Otherwise the write is sent
+    With `exactly_once`, a node first assigns a stamp, which every attempt reuses (R25). Otherwise the write is sent
     once, and a lost reply raises OutcomeUnknown.
     """
 
@@ -414,7 +414,7 @@ class EventualWrite(Call[Item]):
         self._content = content
         self._ttl_ms = ttl_ms
         self._w = w
-        self.may_repeat = exactly_once and can_get_timestamp(context, name, w)
+        self.may_repeat = exactly_once and can_get_stamp(context, name, w)
         self._token = token = context.seen.version_by_hash(self.hashed)
         number = CONVERTIBLE if w else NOT_CONVERTIBLE  # w="any" must never depend on a quorum
         self.message = _WRITE_MESSAGE(number, name, w, int(timeout_s * 1000) or 1, content, ttl_ms, token, b"")
@@ -422,7 +422,7 @@ class EventualWrite(Call[Item]):
         """The strong write that has taken this write's place, if one has (R224)."""
 
     def start(self) -> Awaitable[Reply] | None:
-        """Send the write, or the request for its timestamp."""
+        """Send the write, or the request for its stamp."""
         link = self.link
         if link is None or (not self.may_repeat and connection_checks.is_due(link, self.began_s)):
             return None  # `eventual_write` waits for a connection, or checks it first (R196)
@@ -439,9 +439,9 @@ class EventualWrite(Call[Item]):
             return results.item_applied(self._seen, self._key, strong.change, applied, strong.issued_at_ms)
         version = Version(applied.payload)
         ttl_ms = self._ttl_ms
-        stamp_ms = version_stamp_ms(version)
+        created_ms = version_timestamp_ms(version)
         if self.context.cache.is_used:
-            self._update_cache(_written_body(reply, self._content, stamp_ms, ttl_ms))
+            self._update_cache(_written_body(reply, self._content, created_ms, ttl_ms))
         token = self._token
         link = self.link
         if not self.may_repeat and link is not None and link.confirmed_s < self.began_s:
@@ -452,7 +452,9 @@ class EventualWrite(Call[Item]):
         if self._w < self.context.seen.lowest_w:
             self.context.seen.lowest_w = self._w
         explanation = {"superseded": True} if applied.detail else None
-        return new_item(self._key, version, self._content, (stamp_ms + ttl_ms if ttl_ms else 0, stamp_ms), explanation)
+        return new_item(
+            self._key, version, self._content, (created_ms + ttl_ms if ttl_ms else 0, created_ms), explanation
+        )
 
     def abandon(self, error: BaseException) -> None:
         """Drop the key from the cache, because the write may have been applied."""

@@ -29,7 +29,7 @@ from kvclient.errors import KvError
 from kvclient.net.connections.connection import NodeConnection
 from kvclient.net.connections.replies import UNSENT, Late, Reply
 from kvclient.ops.requests import connection_checks, strong_write
-from kvclient.ops.requests.call import EventualWrite, RawWrite, can_get_timestamp, send_write
+from kvclient.ops.requests.call import EventualWrite, RawWrite, can_get_stamp, send_write
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.mutation import NO_ETAG, Mutation
 from kvclient.ops.requests.retry import Attempt, Won, left_ms, with_time_left
@@ -197,7 +197,7 @@ class _EventualAttempts(WriteAttempts[Request, State]):
         may_repeat = self.may_repeat
         message = with_time_left(self.message, context, self.deadline_s)
         if not self._has_sent_value():  # with w="any", the last replica may have gone meanwhile
-            may_repeat = can_get_timestamp(context, message.name, message.w)
+            may_repeat = can_get_stamp(context, message.name, message.w)
         sending = send_write(context, link, message, self.deadline_s, may_repeat)
         self.message = message
         self.may_repeat = may_repeat

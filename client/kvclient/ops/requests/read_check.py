@@ -27,7 +27,7 @@ from kvclient.ops.requests.call import send
 from kvclient.ops.requests.context import ClientContext
 from kvclient.wire.client_messages import Get, ItemReply
 from kvclient.wire.status import NO_QUORUM
-from kvclient.wire.values import Version, body_version, version_stamp_ms
+from kvclient.wire.values import Version, body_version, version_timestamp_ms
 
 STRONG_READ_S: Final = 2.0
 """Time limit of the strong read that follows an outdated reply.
@@ -64,7 +64,7 @@ async def checked(context: ClientContext, message: Get, deadline_s: float, first
         await context.pool.enter_loop()
         if not message.strong:
             result = await _repeat_eventual(context, message, deadline_s, first, seen)
-        elif context.seen.holder(name) or not version_stamp_ms(seen):
+        elif context.seen.holder(name) or not version_timestamp_ms(seen):
             result = await _repeat_strong(context, message, deadline_s, first, seen)
     if message.strong:
         context.seen.on_strong_result(name, result.version)
@@ -116,7 +116,7 @@ def _forget_if_gone(context: ClientContext, name: bytes, seen: Version, answers:
     router = context.router
     link = answers[0].link
     replicas = {answer.link for answer in answers}.intersection(router.replicas(name))  # other nodes only forward
-    age_ms = link.clock.time_ms(link.loop.time()) - version_stamp_ms(seen)
+    age_ms = link.clock.time_ms(link.loop.time()) - version_timestamp_ms(seen)
     remaining = len(router.table.replica_names(name))  # without those that are declared dead
     if len(replicas) >= remaining and age_ms >= RECENT_MS:
         context.seen.forget(name, seen)

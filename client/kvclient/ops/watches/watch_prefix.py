@@ -31,7 +31,7 @@ from kvclient.ops.watches.prefix_confirmation import read_confirmed
 from kvclient.ops.watches.prefix_subscriptions import Subscriptions
 from kvclient.ops.watches.watch import PAUSE_S, is_outage, report_outage
 from kvclient.wire.lock_keys import TOKENS, is_queue_key
-from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
+from kvclient.wire.values import NO_VERSION, Version, version_timestamp_ms
 
 BATCH_KEYS: Final = 256
 """Number of keys that a prefix watch scans or reads at a time, which bounds the changes that it buffers."""
@@ -293,7 +293,7 @@ class PrefixWatch(Generic[V]):
             hint = hints.pop(key)
             is_changed = hint != self._versions.get(key, NO_VERSION)
             if is_changed and key != self._hidden and not is_queue_key(key):
-                unread[key] = key not in unread and version_stamp_ms(Version(hint)) != 0
+                unread[key] = key not in unread and version_timestamp_ms(Version(hint)) != 0
         return list(islice(unread, BATCH_KEYS))
 
     async def _read_keys(self, keys: list[str]) -> None:

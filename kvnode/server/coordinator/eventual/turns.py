@@ -18,7 +18,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
+from kvclient.wire.values import NO_VERSION, Version, version_timestamp_ms
 from kvclient.wire.write_flags import TAKES_TURNS
 from kvnode.core.eventual_write import is_contested, is_overtaken
 from kvnode.core.marks import mark
@@ -87,7 +87,7 @@ class Turns:
         """Hold back the key's strong writes until the client has had time to resend the write as `offered`."""
         batcher = self._rpcs.batcher
         # Since it was issued, the refused version has made one round trip to the client, and has waited here.
-        age_s = (batcher.now_ms() - version_stamp_ms(refused)) / 1000
+        age_s = (batcher.now_ms() - version_timestamp_ms(refused)) / 1000
         round_trip_s = max(0.0, age_s - (batcher.now_s() - write.request.started_s))
         self._hold(write.key, offered, min(HOLD_S_MAX, _RETURN_S_MIN + 2 * round_trip_s))
 

@@ -95,7 +95,9 @@ def unpack_keys(packed: bytes) -> dict[int, KeySummary]:
     Raises MessageError if they are malformed.
     """
     _check(packed, _KEY.size)
-    return {position: KeySummary(item, (base, stamp)) for position, item, base, stamp in _KEY.iter_unpack(packed)}
+    return {
+        position: KeySummary(item, (base, timestamp)) for position, item, base, timestamp in _KEY.iter_unpack(packed)
+    }
 
 
 def _check(packed: bytes, size: int) -> None:

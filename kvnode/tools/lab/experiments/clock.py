@@ -6,7 +6,7 @@ This module is the interactive experiment `kvnode lab clock`. The command prints
 import time
 
 from kvclient import Item, Kv
-from kvclient.wire.values import version_stamp_ms
+from kvclient.wire.values import version_timestamp_ms
 from kvnode.tools.lab.harness import Lab, Setup
 from kvnode.tools.lab.lww_store import Replica
 
@@ -116,7 +116,7 @@ async def _set_ahead(lab: Lab, bob: Kv, ahead_s: int) -> None:
 
 
 def _stamped(item: Item) -> tuple[float, str]:
-    return version_stamp_ms(item.version) / 1000, item.value
+    return version_timestamp_ms(item.version) / 1000, item.value
 
 
 def _show(lab: Lab, *writes: tuple[float, str]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from unit.core.builders import ballot, entry, eventual, timestamp, version
 
-from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT, NO_VERSION, Version, body_expires_ms, version_stamp_ms
+from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT, NO_VERSION, Version, body_expires_ms, version_timestamp_ms
 from kvnode.core.model.record import ENTRY_BODY_AT, Entry, expiry_ms
 from kvnode.core.model.version import (
     BallotIssuer,
@@ -44,7 +44,7 @@ def test_the_fast_readers_of_times_agree_with_the_general_ones(expires_at_ms: in
     held = entry(1, 2, expires_at_ms=expires_at_ms)
     assert expiry_ms(held, ENTRY_BODY_AT) == body_expires_ms(held, ENTRY_BODY_AT) == expires_at_ms
     assert entry_timestamp(held) == version_timestamp(eventual(1, 2)) == timestamp(2)
-    assert version_stamp_ms(version_eventual(NO_BALLOT, 0x0102_0304_0506_0708, 9)) == 0x0102_0304_0506
+    assert version_timestamp_ms(version_eventual(NO_BALLOT, 0x0102_0304_0506_0708, 9)) == 0x0102_0304_0506
 
 
 def test_ballots_are_unique_even_if_the_clock_stops() -> None:
