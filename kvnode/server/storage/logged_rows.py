@@ -29,7 +29,7 @@ from kvnode.server.storage import name_codec
 from kvnode.server.storage.database import Database, Recovery
 from kvnode.server.storage.group_commit import Callback, Group, GroupCommitter
 from kvnode.server.storage.log.files import WITNESS
-from kvnode.server.storage.log.pending_rows import Item, PendingRows, overlay
+from kvnode.server.storage.log.pending_rows import Item, PendingRows, merge_newer
 from kvnode.server.storage.log.records import CHECKPOINT_KEY, NO_CHECKPOINT, RESUMED_KEY, Checkpoint, Rows, record_at
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.name_index import NameIndex
@@ -236,9 +236,9 @@ class LoggedRows:
         newer = current.snapshot(start, end, reverse)
         stored = self._database.scan(start, end, reverse)
         try:
-            items: Iterator[Item] = stored if older is None else overlay(iter(older), stored, reverse)
+            items: Iterator[Item] = stored if older is None else merge_newer(iter(older), stored, reverse)
             if newer is not None:
-                items = overlay(iter(newer), items, reverse)
+                items = merge_newer(iter(newer), items, reverse)
             for key, row in items:
                 if row is not None:
                     yield key, convert(key, row)
@@ -290,7 +290,7 @@ class LoggedRows:
         stored = self._database.freeze(end)
         previous = self._previous.freeze(end)
         current = self._current.freeze(end)
-        return lambda start: overlay(current(start), overlay(previous(start), stored(start)))
+        return lambda start: merge_newer(current(start), merge_newer(previous(start), stored(start)))
 
     def checkpoint(self, callback: Callback) -> None:
         """Call `callback` once all rows that were submitted so far are in the database's files."""

@@ -16,7 +16,7 @@ from kvnode.server.storage.database import Damage, Row, StoppedDatabase
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.log import recovery as log_recovery
 from kvnode.server.storage.log.files import LogFolder
-from kvnode.server.storage.log.pending_rows import PendingRows, overlay
+from kvnode.server.storage.log.pending_rows import PendingRows, merge_newer
 
 
 class OfflineRows:
@@ -63,7 +63,7 @@ class OfflineRows:
             yield row_codec.meta_name(key), value
 
     def _latest(self, start: bytes, end: bytes) -> Iterator[Row]:
-        items = overlay(iter(self._logged.snapshot(start, end) or ()), self._intact(start, end))
+        items = merge_newer(iter(self._logged.snapshot(start, end) or ()), self._intact(start, end))
         return ((key, row) for key, row in items if row is not None)
 
     def _intact(self, start: bytes, end: bytes) -> Iterator[Row]:

@@ -39,7 +39,7 @@ from kvnode.server.runtime import Runtime
 
 _APPLIED: Final = m.Applied
 _ENTRIES_MAX: Final[int] = m.ENTRIES_MAX
-_REFUSALS: Final = (codes.CLOCK_SKEW, codes.OVERLOADED)
+_REPORTED_REJECTIONS: Final = (codes.CLOCK_SKEW, codes.OVERLOADED)
 
 
 class PendingWrite:
@@ -98,7 +98,7 @@ class Batch:
         self.awaiting = Awaiting.REPLICAS if first.w > 1 else Awaiting.LOCAL_DISK
         self.ring_changed = False
         """Whether a replica has failed to acknowledge because the ring is changing."""
-        self.refusal = ""
+        self.rejection_code = ""
         """The code of the latest rejection."""
 
     def add(self, write: PendingWrite) -> bool:
@@ -295,7 +295,7 @@ class Replication:
                 for key in batch.newest:  # if the others suffice for W, no resend will reach this replica
                     self._hints.note(key, 1 << index)
             elif isinstance(reply, m.Refused):
-                batch.refusal = reply.code
+                batch.rejection_code = reply.code
 
     def _count_outcomes(self, rpc: Rpc, batch: Batch, index: int, reply: m.EntriesReply) -> None:
         sent = batch.newest
@@ -333,7 +333,7 @@ class Replication:
         for write in batch.writes:
             alone = Batch(write, self._view.local_bit, batch.acks.may_be_kept)
             alone.awaiting = Awaiting.REPLICAS
-            alone.refusal = batch.refusal
+            alone.rejection_code = batch.rejection_code
             if now_s < write.deadline_s:
                 self._begin(alone)
             else:
@@ -344,9 +344,9 @@ class Replication:
         if batch.acks.may_be_kept:  # repair spreads even a single copy, so the write may still take effect (R21)
             mark("write-outcome-unknown")
             write.reply_unknown()
-        elif batch.refusal in _REFUSALS:
+        elif batch.rejection_code in _REPORTED_REJECTIONS:
             mark("write-refused-by-all")
-            write.request.fail(batch.refusal)
+            write.request.fail(batch.rejection_code)
         else:
             write.request.fail_no_quorum(self._peers, batch.placement, batch.w, is_write=True)
 

@@ -194,7 +194,7 @@ def merge_sorted(keys: list[bytes], added: list[bytes]) -> None:
         runs = runs + 1
 
 
-def overlay(newer: Iterator[Item], older: Iterator[Item], reverse: bool = False) -> Iterator[Item]:
+def merge_newer(newer: Iterator[Item], older: Iterator[Item], reverse: bool = False) -> Iterator[Item]:
     """Merge two iterators in key order or its reverse. Of two items with the same key, yield the one from `newer`."""
     ahead = next(newer, None)
     for item in older:

@@ -25,7 +25,7 @@ from kvnode.server.storage import name_codec
 from kvnode.server.storage.database import SKIPPED_KEYS_MAX, DiskUse
 from kvnode.server.storage.engine import Footprint
 from kvnode.server.storage.errors import DamagedRow, StorageError
-from kvnode.server.storage.log.pending_rows import Item, overlay
+from kvnode.server.storage.log.pending_rows import Item, merge_newer
 from kvnode.server.storage.log.records import CHECKPOINT_KEY
 from kvnode.server.storage.name_index import STATE_KEY
 from kvnode.server.storage.sizes import MIB, Sizes, free_bytes
@@ -172,7 +172,7 @@ class SqliteDatabase:
         """Return `items` with the rows and removals of `buffers` laid over them."""
         for buffer in buffers:
             with self._buffers_lock:  # `between` sorts, and a flush calls it too.
-                items = overlay(buffer.between(start, end, reverse), items, reverse)
+                items = merge_newer(buffer.between(start, end, reverse), items, reverse)
         return items
 
     # -- Writes

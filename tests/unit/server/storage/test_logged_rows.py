@@ -11,7 +11,7 @@ from kvnode.server.replica.disk_space import DiskSpace
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.log import pending_rows
 from kvnode.server.storage.log.files import SEGMENTS
-from kvnode.server.storage.log.pending_rows import PendingRows, overlay
+from kvnode.server.storage.log.pending_rows import PendingRows, merge_newer
 from kvnode.server.storage.log.records import BLOCK_BYTES
 from kvnode.server.storage.logged_rows import LoggedRows
 from kvnode.server.storage.memory import MemoryEngine
@@ -98,7 +98,7 @@ def test_snapshots_of_pending_rows_are_sorted_and_do_not_change(monkeypatch: pyt
 
 def test_an_overlay_prefers_the_newer_row() -> None:
     newer, older = {b"a": b"1", b"c": None, b"e": b"1", b"f": b"1"}, {b"b": b"0", b"c": b"0", b"d": b"0"}
-    assert list(overlay(iter(newer.items()), iter(older.items()))) == sorted((older | newer).items())
+    assert list(merge_newer(iter(newer.items()), iter(older.items()))) == sorted((older | newer).items())
 
 
 @pytest.mark.parametrize("count", [SEGMENT_RECORDS // 2, 2 * SEGMENT_RECORDS])
