@@ -292,8 +292,8 @@ def test_a_merge_does_not_load_a_row_of_every_partition_for_each_page(monkeypatc
             patch.setattr(reader._scans, "rows", partial(counted, reader._scans.rows))
             return read(reader)
 
-    def counted(rows, *bounds):
-        for row in rows(*bounds):
+    def counted(rows, *bounds, **options):
+        for row in rows(*bounds, **options):
             loads[-1] += 1
             yield row
 

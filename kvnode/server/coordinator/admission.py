@@ -1,8 +1,14 @@
 """Admission control: validate each client request, then dispatch it or forward it to a replica.
 
-This module enforces the request limits and the store's policy, and selects the strong, eventual, transactional or
-slow-request path. An overloaded node rejects a request immediately, before anything is sent.
-`scheduling` lists the places where a request can wait, in order.
+Nearly every request is for one key that this node replicates, and takes four steps without waiting. For a default put:
+
+    on_request   checks that the user may write the key
+    _admit       checks the limits of the connection and the node, and that the node has time to start it now
+    begin        finds the key's replicas, and selects the method for the message from `_PATHS`
+    _write       validates the fields, and passes the write to `Eventual`
+
+An overloaded node rejects a request immediately, before anything is sent. `scheduling` lists the places where a request
+can wait, in order. A request that has waited enters `begin` again.
 
 A request for a key that this node does not replicate is forwarded to the first reachable replica, for one hop only. If
 the reply is lost after forwarding, the outcome is unknown (R66).
@@ -55,6 +61,7 @@ from kvnode.server.net.connection import SocketLink
 from kvnode.server.runtime import Runtime
 
 _FORWARD_GRACE_S: Final = 0.25
+"""How long after a forwarded request's timeout the replica's reply may still arrive."""
 _FENCE_POLL_S: Final = 0.05
 _FENCE_WAIT_S: Final = 2.0
 """How long a request for a fenced store is held before it is rejected (R121)."""
@@ -165,7 +172,8 @@ class Admission:
         `link` is usually a `SocketLink`. Naming that class in the annotation lets mypyc read its attributes directly.
         """
         if link.user is not None and (denial := self._authorizer.refusal(link, link.user, message)):
-            link.send(m.Failed(message.number, codes.DENIED, "not applied", int(_is_only_attempt(message)), denial))
+            is_final = int(_is_only_attempt(message))
+            link.send(m.Failed(message.number, codes.DENIED, "not applied", is_final, denial))
             self._statistics.on_rejected(_operation_label(message), codes.DENIED)
         else:
             self._admit(link, message)
@@ -182,12 +190,14 @@ class Admission:
         kind = type(message)
         # Reject before any bookkeeping, or the rejections themselves would keep the node overloaded.
         if self._backlog.is_shedding and kind in _QUICK and self._backlog.sheds(link):
-            link.send(m.Failed(message.number, codes.OVERLOADED, "not applied", 0, TEXT))
+            is_final = 0  # an earlier attempt may have been applied
+            link.send(m.Failed(message.number, codes.OVERLOADED, "not applied", is_final, TEXT))
             statistics.on_rejected(_operation_label(message), codes.OVERLOADED)
             return
         statistics.in_flight += 1
         link.requests = requests = link.requests + 1
         request = Request(link, message, _KINDS[kind], self._monotonic_s(), statistics, self._on_restart)
+        # Quick requests start at once during a time slice. After it they queue, unless `open` begins another slice.
         has_time_left = request.started_s < self._backlog.until_s and not self._backlog.loads.is_full
         if not self.is_serving and not _is_operator_status(link, message):
             request.fail(codes.NOT_CONNECTED, _NOT_SERVING)
@@ -225,7 +235,7 @@ class Admission:
         message = request.message
         path = _PATHS.get(type(message))
         try:
-            if path is None:
+            if path is None:  # it is not for a single key, so this node handles it wherever the keys are
                 self._keyless[type(message)](request, message)
                 return
             view = self._peers.view
@@ -244,7 +254,7 @@ class Admission:
                     return
                 statistics = self._statistics
                 statistics.until_sample -= 1
-                if not statistics.until_sample:
+                if not statistics.until_sample:  # only a sample of the requests pays for the statistics of keys
                     request.sample_weight = statistics.sample(request.kind, name, request.started_s)
                     if placement.store.hash_tags:
                         statistics.sample_tag(name, request.sample_weight)
@@ -282,7 +292,11 @@ class Admission:
         return True
 
     def _has_place(self, request: Request, write: AnyWrite) -> bool:
-        """Count a write's bytes, and return whether it may run now. If not, it waits or has been rejected (R209)."""
+        """Count a write's bytes, and return whether it may run now. If not, it waits or has been rejected (R209).
+
+        Callers skip this for values of up to `WEIGHED_BYTES`, which are too small to count. A value above
+        `WEIGHT_BYTES` also needs a place in a window, which limits how many such writes run at once.
+        """
         content = write.content
         request.weigh(content)
         has_place = request.on_end is not None  # a restarted write keeps its place, or it could wait for itself
@@ -345,7 +359,7 @@ class Admission:
         if explain:
             request.set_read_flags(explain)
         self._check_timeout(timeout_ms)
-        if not 0 <= r <= 1 or self._counts.grown:
+        if not 0 <= r <= 1 or self._counts.grown:  # 0 and 1 suit every store, unless its N has just risen
             r = self._copies("r", r, placement)
         if self._unsynced.lacks(key):
             # The local copy would miss a write that this node has acknowledged (R29).
@@ -353,11 +367,12 @@ class Admission:
             return
         if strong:
             request.kind = "strong get"
+        # Replicas usually agree, so a read of several tries the path that only compares their digests.
         asks_others = strong != 0 or r > 1
         if asks_others and self._optimistic.try_get(request, key, placement, strong != 0, r, timeout_ms):
             return
         if strong:
-            min_replies = r if r > placement.voters.read_quorum else 0
+            min_replies = r if r > placement.voters.read_quorum else 0  # 0 means that the read quorum suffices
             self._read_strongly(request, key, placement, timeout_ms, request.reply_result, min_replies)
             return
         # A replica with a stalled disk has rejected writes, so it must not answer alone (R186).
@@ -383,7 +398,7 @@ class Admission:
         callback: Callback,
         min_replies: int = 0,
     ) -> None:
-        if self._contention.clients:
+        if self._contention.clients:  # they can be told to use one coordinator for a contended key
             callback = self._contention.advising(request.link, key, callback)
         operation = read_operation(self._batcher.now_ms(), timeout_ms, callback, min_replies)
         operation.is_explained = request.is_explained
@@ -417,7 +432,7 @@ class Admission:
             return
         is_plain = action in (m.PUT, m.PUT_KEEP_TTL, m.TOUCH) and check == CHECK_NONE
         request.kind = "strong put" if is_plain else _ACTIONS.get(action, "first-write")
-        if action == m.ATOMIC:
+        if action == m.ATOMIC:  # a transaction of several keys, which validates each key itself
             request.weigh(content)
             self._transactions.begin(request, placement, mutate, self.begin)
             return
@@ -425,11 +440,11 @@ class Admission:
             return
         request.open_writes = self._fence.admit(name)
         steps = self._edits.parse(placement, name, action, check, etag, content, ttl_ms, issued_at_ms)
-        if not 0 <= w <= 1 or self._counts.grown:
+        if not 0 <= w <= 1 or self._counts.grown:  # as in `_get`
             w = self._copies("w", w, placement)
         key = placement.prefix + name
         callback: Callback = request.reply_result
-        if is_converted(first_incomplete):
+        if is_converted(first_incomplete):  # it stands for an eventual write, whose W must keep its meaning (R243)
             callback = partial(self._eventual.conversion.reply, request, key, placement, w)
         if self._contention.clients:
             callback = self._contention.advising(request.link, key, callback)
@@ -441,7 +456,7 @@ class Admission:
 
     def _check_times(self, issued_at_ms: int, deadline_ms: int) -> None:
         timeout_ms = deadline_ms - issued_at_ms
-        if not 0 < timeout_ms <= self._timeout_ms_max or not 0 < issued_at_ms < 1 << 47:
+        if not 0 < timeout_ms <= self._timeout_ms_max or not 0 < issued_at_ms < _ISSUED_MS_LIMIT:
             longest_s = self._limits.timeout_s_max
             raise BadField(f"deadline must be 1 ms to {longest_s:g} s after a valid issue time, got {timeout_ms} ms")
         if issued_at_ms > self._batcher.now_ms() + _FUTURE_MS:
@@ -462,14 +477,17 @@ class Admission:
             self._hinted_writes.keep(write)
         elif self._restore_time.is_recent and self._predates_restore(stamp):
             request.reply_unknown(codes.BEFORE_RESTORE)
-        elif len(stamp) in (0, STAMP_BYTES):
+        elif len(stamp) in (0, STAMP_BYTES):  # without a stamp, this node assigns the version now
             self._eventual.write(write, stamp)
         else:
             raise BadField(f"timestamp must be {STAMP_BYTES} bytes long, got {len(stamp)}")
 
     def _predates_restore(self, stamp: bytes) -> bool:
         """Return whether the lost cluster issued an eventual write's version, which a restored value may supersede."""
-        return len(stamp) == STAMP_BYTES and self._restore_time.is_after(version_timestamp_ms(stamp_unpack(stamp)[0]))
+        if len(stamp) != STAMP_BYTES:
+            return False
+        version, _ = stamp_unpack(stamp)
+        return self._restore_time.is_after(version_timestamp_ms(version))
 
     def _write_token_counter(self, request: Request, placement: Placement, message: m.Write) -> None:
         """Convert an eventual write of a fencing token counter to a strong write, and run it (R81).
@@ -480,7 +498,7 @@ class Admission:
         if not placement.is_local:  # a hint would deliver it as an eventual write, which could lower the counter
             request.fail_no_quorum(self._peers, placement, placement.quorums.q2, is_write=True)
             return
-        step = Edit(CHECK_NONE, NO_VERSION, message.content, 0, never_lowers=True)
+        step = Edit(CHECK_NONE, NO_VERSION, message.content, expires_at_ms=0, never_lowers=True)
         series = self._rng.getrandbits(64).to_bytes(8, "big")
         now_ms = self._clock.wall_ms()
         operation = Operation(
@@ -523,6 +541,10 @@ class Admission:
     def _eventual_write(
         self, request: Request, placement: Placement, name: bytes, timeout_ms: int, w: int, token: Version
     ) -> EventualWrite:
+        """Validate the fields that a `Write` shares with the request for its stamp. Raises BadField.
+
+        `token` is the latest version of the key that the client has seen, or empty.
+        """
         deadline_s, w = self._check_eventual(request, placement, timeout_ms, w)
         if placement.is_crdt:
             raise BadField(f"store {placement.store.name!r} holds CRDTs and does not accept plain writes")
@@ -533,7 +555,7 @@ class Admission:
             raise BadField("invalid token: its timestamp is too far in the future to have been issued by a node")
         write = EventualWrite(request, placement.prefix + name, placement, deadline_s, w, token)
         if self._health.is_stalled and (count := stalled.replicas_to_consult(self._peers, placement)) > 1:
-            write.consults = count
+            write.consults = count  # this replica has rejected writes, so its own version may be outdated (R186)
         return write
 
     def _check_eventual(self, request: Request, placement: Placement, timeout_ms: int, w: int) -> tuple[float, int]:
@@ -545,7 +567,7 @@ class Admission:
         # Clients need time to learn that a store has become strong-only (R120).
         if placement.store.mix == "strong-only" and placement.store.name not in self._peers.view.newly_strong_only:
             raise BadField(f'store {placement.store.name!r} accepts only strong writes (mix = "strong-only")')
-        if not 0 <= w <= 1 or self._counts.grown:
+        if not 0 <= w <= 1 or self._counts.grown:  # as in `_get`
             w = self._copies("w", w, placement)
         return request.started_s + timeout_ms / 1000, w
 
@@ -561,6 +583,7 @@ class Admission:
         replicas: int = store.replicas
         if not 0 <= count <= max(replicas, self._counts.most):
             raise BadField(f"invalid {name}={count}: this store has {replicas} replicas")
+        # The client may have derived its count from the N before or after a change.
         count = min(count, max(replicas, voters.joining_quorums.n))
         raised = self._counts.raised(store.name, voters, count) if self._counts.grown else count
         # If N was 1, a count of 1 may mean "quorum" or the default level, which must work without a majority.
@@ -589,11 +612,11 @@ class Admission:
         is_hint_enough = isinstance(message, m.Write) and message.w == 0 and not message.stamp  # w="any"
         if is_hint_enough:
             owners = tuple(index for index in serving if peers.responsive >> index & 1)
-            if not owners:
+            if not owners:  # no replica responds, so this node keeps the write as a hint
                 self._write(request, placement, message)
                 return
         rpc = self._rpcs.begin(request)
-        rpc.run(self._relay(rpc, request, owners, message, None))
+        rpc.run(self._relay(rpc, request, owners, message, on_item=None))
 
     def _pass_on(self, request: Request, placement: Placement, message: Any, on_item: OnItem | None = None) -> bool:
         """Forward a request because this replica's disk is stalled, and return whether it did (R186).
@@ -632,7 +655,7 @@ class Admission:
                     on_item(target, reply.answer.body)
                 reply.answer.number = request.number
                 request.reply(reply.answer)
-            elif reply is UNSENT:
+            elif reply is UNSENT:  # the request has not left this node, so the next replica can have it
                 request.may_have_effect = False
                 continue
             elif has_effect:  # the replica may have applied it, so asking the next one could apply it twice
@@ -693,11 +716,12 @@ def _reply_after_fallback(request: Request, why: str, result: Result) -> None:
 
 
 def _timeout_s(message: Any, now_ms: int) -> float:
+    """Return a request's timeout or, for a strong write, the time until its deadline."""
     if isinstance(message, _MUTATE):
         remaining_ms = message.deadline_ms - now_ms
     else:
-        remaining_ms = 5000 if isinstance(message, m.Explain) else message.timeout_ms
-    return min(max(remaining_ms, 0), 3_600_000) / 1000
+        remaining_ms = _EXPLAIN_TIMEOUT_MS if isinstance(message, m.Explain) else message.timeout_ms
+    return min(max(remaining_ms, 0), _TIMEOUT_MS_MAX) / 1000
 
 
 def _max_wait_s(message: Any, now_ms: int) -> float:
@@ -725,6 +749,12 @@ _MUTATE: Final = m.Mutate
 _WRITES: Final = frozenset((m.Mutate, m.Write, m.Merge))
 _PLAIN_TYPE: Final = StoreConfig.type
 _RETRY_S: Final = 5.0
+_ISSUED_MS_LIMIT: Final = 1 << 47
+"""Issue times must be below this, because `version_initial` stores one in a version."""
+_EXPLAIN_TIMEOUT_MS: Final = 5000
+"""The timeout of `Explain`, which has none of its own."""
+_TIMEOUT_MS_MAX: Final = 3_600_000
+"""Bounds the wait of a request that is queued or forwarded before its timeout has been validated."""
 _FUTURE_MS: Final = 3_600_000
 """How far an operation's client-supplied issue time may be ahead of this node's clock.
 
