@@ -15,7 +15,11 @@ Addresses = Mapping[str, tuple[str, int]]
 
 
 def describe(epoch: Epoch, up: Container[str], addresses: Addresses) -> dict[str, Any]:
-    """Describe `epoch`, given the names of the nodes that are up and the current addresses."""
+    """Describe `epoch`, given the names of the nodes that are up and the current addresses.
+
+    A node's "name" is its `RingNode.id`, and its "id" is `RingNode.node_id`, the id of its data directory. It "owns"
+    two numbers of partitions: those that it replicates, and those for which it is the primary.
+    """
     ring = epoch.next or epoch.ring
     shares = membership.partition_counts(ring)
     return {
@@ -58,7 +62,8 @@ def preview(current: Mapping[str, Any], target: RingRecord, joining: Addresses) 
         for number, (name, address) in enumerate(joining.items(), len(epoch.ring.nodes) + 1)
     }
     joint = membership.begin_apply(epoch, target, waiting)
-    planned = describe(joint, current["progress"], joint.addresses)
+    up = current["progress"]  # `Reconfiguration` adds this field, with an entry for each node that has reported
+    planned = describe(joint, up, joint.addresses)
     ids = {node["name"]: node["id"] for node in current["nodes"]}
     return {**current, **planned, "nodes": [{**node, "id": ids.get(node["name"], "")} for node in planned["nodes"]]}
 
@@ -76,7 +81,7 @@ def _parse(current: Mapping[str, Any]) -> Epoch:
             dead.append(number)
     stores = {name: Quorums(*sizes) for name, sizes in current["stores"].items()}
     ring = RingRecord(current["partitions"], tuple(nodes), stores)
-    return Epoch(current["epoch"], ring, None, addresses, tuple(dead))
+    return Epoch(current["epoch"], ring, next=None, addresses=addresses, dead=tuple(dead))
 
 
 def _critical_domains(epoch: Epoch) -> dict[str, list[str]]:

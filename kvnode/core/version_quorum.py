@@ -35,7 +35,7 @@ class VersionReplies:
         self._failed = 0
         self._local: dict[bytes, bytes] = {}
         self.to_exceed: dict[bytes, list[Digest]] = {}
-        """By key, the digests that a version from the coordinator's own state may not exceed. It is usually empty."""
+        """By key, the digests that a version from the coordinator's own state might fail to exceed. Usually empty."""
 
     def on_local(self, key: bytes, state: KeyState, digest: bytes) -> None:
         """Add a key to the query, with the coordinator's own durable `state` and its `digest`."""
@@ -74,7 +74,9 @@ def version_to_exceed(digests: list[Digest], key_state: KeyState) -> tuple[Versi
     """Return the version that a write must exceed to follow the replicas' `digests`, and whether that suffices (R178).
 
     It does not suffice if a transaction may have changed the key, or if a digest shows a strong write that the local
-    `key_state` lacks. The caller must then also read the key strongly. The version's base is always chosen.
+    `key_state` lacks. The caller must then also read the key strongly.
+
+    In both cases, the returned version has a base ballot that is known to be chosen.
     """
     decided = proposed = NO_VERSION
     is_locked = False
@@ -86,5 +88,5 @@ def version_to_exceed(digests: list[Digest], key_state: KeyState) -> tuple[Versi
         is_locked = is_locked or digest.is_locked
     greatest = max(decided, proposed)
     if is_locked or is_unconfirmed(greatest, key_state):
-        return decided, False
+        return decided, False  # `greatest` may be a proposal that is never chosen, and no write may build on that
     return greatest, True

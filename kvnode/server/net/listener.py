@@ -37,6 +37,8 @@ from kvnode.server.net.connection_slots import ConnectionSlots
 from kvnode.server.net.timeouts import LinkTicker
 from kvnode.server.runtime import Runtime
 
+_NO_SILENCE_LIMIT: Final = 0.0
+"""A client may be idle for any time, unlike a node, which sends heartbeats."""
 _LOG_PERIOD_S: Final = 1.0
 _PORT_MAX: Final = 65_535
 _UINT64_MAX: Final = (1 << 64) - 1
@@ -262,7 +264,7 @@ class Listener:
         self.connections += 1
         del self._unadmitted[link]
         if link.kind == "client":
-            link.admit("client", client_frame_bytes_max(limits.value_bytes_max), self._queue.take, 0.0)
+            link.admit("client", client_frame_bytes_max(limits.value_bytes_max), self._queue.take, _NO_SILENCE_LIMIT)
         else:
             # The dialling side sends a PING every heartbeat_s.
             silence_s_max = max(limits.link_silence_s, 3 * limits.heartbeat_s)
@@ -293,6 +295,7 @@ def greeting_check(kind: str, fields: dict[str, Any], expected: dict[str, type])
         raise MessageError(
             f"the peer uses protocol {protocol}, this node uses {PROTOCOL_VERSION}; run compatible versions on both"
         )
+    # "protocol" must match, whereas "version" says which optional features the peer has. The oldest peers omit it.
     check_fields(kind, {"version": 1, **fields}, {"version": int, **expected})
 
 

@@ -2,12 +2,13 @@
 
 The settings are part of the *epoch*, the numbered cluster configuration that also holds the ring. A change creates a
 new epoch with the same ring, which is chosen, stored and announced like one for a membership change (`reconfiguration`,
-`kvnode.server.cluster.epochs`).
+`kvnode.server.cluster.epochs`). The agreed settings are the epoch's *store record*, which is unrelated to a key's
+record. `View.membership` is the current `Epoch`, and `View.epoch` is its number.
 
 A change of a store's type or `hash_tags` takes three epochs. It needs every node, because one node may hold the only
 copy of a write:
 
-1. The store is *fenced*: new writes are blocked. Each node finishes the writes that it has admitted, and reports that
+1. The store is *fenced*: it takes no new writes. Each node finishes the writes that it has admitted, and reports that
    it holds no data of the store.
 2. The epoch advances, so that replicas reject the messages that those writes left in flight. Each node reports again.
 3. The new settings take effect. If a report was missing or showed data, the fence is lifted instead.
@@ -69,9 +70,9 @@ class Report(NamedTuple):
     epoch: int
     ids: dict[str, int]
     is_drained: bool
-    """Whether the node had finished all its writes to the blocked stores before it checked those stores for data.
+    """Whether the node had finished all its writes to the fenced stores before it checked those stores for data.
 
-    A store is blocked for new writes while its type or `hash_tags` is being changed.
+    A store is fenced while its type or `hash_tags` is being changed.
     """
     holds: list[str]
     """The names of the queried stores that have data on the node."""
@@ -125,11 +126,10 @@ class StoreChanges:
         self._clock = clock
         self._limits = limits
         self._audit = audit
-        self._fence = (0, inf)
-        """A tuple of the latest epoch number that blocks writes to a store, and the monotonic time to lift that block.
-
-        A change of settings that has not finished by that time counts as abandoned.
-        """
+        self._fenced_epoch = 0
+        """The number of the latest epoch in which `tick` has found a fenced store."""
+        self._abandoned_s = inf
+        """The monotonic time from which the change of settings counts as abandoned, if that epoch is still current."""
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
@@ -198,8 +198,12 @@ class StoreChanges:
         try:
             membership.check_planned_for(before, change.options >> m.CHANGE_IF_EPOCH_SHIFT)
             wanted = self._parse(change.ring)
-            wanted = {**wanted, **self._view.store_tables} if is_declaring else wanted
-            changes = store_record.differences(self._view.store_tables, wanted) if "default" in wanted else []
+            if is_declaring:  # a declaration only adds missing stores, so the existing ones keep their settings
+                wanted = {**wanted, **self._view.store_tables}
+            # If `decide` rejects the change, the reply still lists what it would have done. Settings without the
+            # default store are incomplete, and cannot be compared.
+            if DEFAULT_STORE in wanted:
+                changes = store_record.differences(self._view.store_tables, wanted)
             changes = yield from self.decide(rpc, wanted, is_forced=not is_declaring, is_dry=is_dry)
             for store, key, was, now in () if is_dry else changes:
                 self._audit.note("setting", cast(ClientLink, request.link), store=store, key=key, was=was, now=now)
@@ -309,7 +313,8 @@ class StoreChanges:
         return [node.id for node in self._view.membership.live_nodes if node.id not in reports]
 
     def _fence_and_drain(self, rpc: Rpc, epoch: Epoch, stores: list[str], wanted: Tables) -> Waiting[Epoch]:
-        """Block writes to `stores`, and return an epoch in which they are known to be empty. Raises ChangeRejected."""
+        """Fence `stores`, and return an epoch in which they are known to be empty. Raises ChangeRejected."""
+        # A write of the first epoch may reach a replica after its report. In the second, replicas reject such writes.
         for _ in range(2):
             epoch = yield from self._advance(rpc, epoch, epoch.stores._replace(fenced=tuple(stores)))
             try:
@@ -320,7 +325,7 @@ class StoreChanges:
         return epoch
 
     def _await_empty(self, rpc: Rpc, epoch: Epoch, wanted: Tables) -> Steps:
-        """Wait until every node reports that the stores blocked in `epoch` are empty and have no writes in progress."""
+        """Wait until every node reports that the stores fenced in `epoch` are empty and have no writes in progress."""
         until_s = self._clock.monotonic_s() + FENCED_S
         while self._view.membership.number <= epoch.number:
             reports = yield from self._gather(rpc, list(epoch.stores.fenced))
@@ -358,7 +363,7 @@ class StoreChanges:
         return following
 
     def _lift(self, rpc: Rpc, epoch: Epoch) -> Steps:
-        """Propose a new epoch that unblocks writes to the stores that `epoch` blocks. Their settings do not change.
+        """Propose a new epoch that lifts the fence of `epoch`'s stores. Their settings do not change.
 
         If the proposal fails, `tick` tries again later.
         """
@@ -368,16 +373,17 @@ class StoreChanges:
             return
 
     def tick(self, now_s: float) -> None:
-        """Allow writes to a store again if the change of settings that blocked them was abandoned."""
+        """Allow writes to a store again if the change of settings that fenced it was abandoned."""
         epoch = self._view.membership
         if not epoch.stores.fenced:
             return
-        number, lift_s = self._fence
-        if number != epoch.number or now_s > lift_s:
-            self._fence = epoch.number, now_s + FENCE_ABANDONED_S
-            if number == epoch.number:
-                rpc = self._rpcs.begin()
-                rpc.run(self._lift(rpc, epoch))
+        if epoch.number != self._fenced_epoch:  # the change has taken a step, so its time starts again
+            self._fenced_epoch = epoch.number
+            self._abandoned_s = now_s + FENCE_ABANDONED_S
+        elif now_s > self._abandoned_s:
+            self._abandoned_s = now_s + FENCE_ABANDONED_S  # the time of the next try, in case this one fails
+            rpc = self._rpcs.begin()
+            rpc.run(self._lift(rpc, epoch))
 
 
 def _overridden(changes: list[Change], wanted: Tables, reports: Reports, *, is_forced: bool) -> list[Change]:
@@ -445,6 +451,6 @@ def _parse_report(stats: dict[str, Any]) -> Report:
     if any(type(stats.get(field)) is not kind for field, kind in kinds.items()):
         raise ValueError("report on the store settings has missing or invalid fields")
     tables = store_tables.with_defaults(store_record.tables_from_plain(stats["tables"]))
-    if tables and "default" not in tables:
+    if tables and DEFAULT_STORE not in tables:
         raise ValueError("report on the store settings lacks the default store")
     return Report(stats["epoch"], stats["ids"], stats["is_drained"], stats["holds"], tables, stats["only_tokens"])

@@ -61,8 +61,10 @@ def node_problem(ca: Path, cert: Path, key: Path) -> str:
     if problem := pair_problem(cert, key):
         return problem
     leaf, *intermediates = read_certificates(cert)
+    # Of certificates with the same subject, the last one stays in the dictionary, and that is the first one in `ca`.
     issuers = {each.subject: each for each in (*intermediates, *reversed(trusted))}
     current = leaf
+    # No chain is longer than this. A root is its own issuer, so any remaining passes only check it again.
     for _ in range(len(issuers)):
         if current.issuer not in issuers:
             return f"the issuer {current.issuer.rfc4514_string()} is not in {ca.name}; add its certificate to that file"

@@ -13,6 +13,10 @@ database:
 If the new segment fills up before the checkpoint ends, it may grow by half. After that, writes wait, which bounds
 memory and disk space.
 
+`Checkpoint` is the type of such a log position. After a crash, the log has a *tail*: the place after its last record,
+at which the next start resumes it. The *witness* is a small file that records how far the log has been synced, so that
+recovery can tell a damaged last record from one that the crash cut short.
+
 The files, the database, the threads and the timers come from outside, so that tests can run this module on a simulated
 disk and cut the power at every write.
 """
@@ -78,14 +82,15 @@ def open_log(recovery: Recovery, database: Database, salt: int, segment_bytes: i
     folder = recovery.log
     tail = recovery.tail
     stored = recovery.checkpoint
-    # A corrupt witness would later suggest a sync, and an unreadable one cannot be overwritten in part.
+    # A later recovery would take even a corrupt witness as a sign that the log had synced records. An unreadable one
+    # must go too, because it cannot be overwritten in part.
     if (witness := folder.read(WITNESS)) is not None and record_at(witness, 0) is None:
         folder.remove(WITNESS)
-    if tail is not None and tail.unproven_content is not None:
+    if tail is not None and tail.unproven_content is not None:  # nothing proves that the last record was synced
         # After a failed sync, the last records may be only in the page cache, where another sync skips them (R45).
         # They may also be acknowledged, so they go to a new file: a power cut could tear a write in place.
         folder.replace(tail.segment, tail.unproven_content)
-    start = Checkpoint(stored.cycle + 1, salt, 1) if tail is None else stored
+    start = Checkpoint(stored.cycle + 1, salt, sequence=1) if tail is None else stored
     log = LogWriter(folder, start if tail is None else tail.position, segment_bytes)
     try:
         index = NameIndex(database, stored.cycle)
@@ -114,9 +119,8 @@ def _store(database: Database, pending: PendingRows, checkpoint: Checkpoint, ind
     while items := pending.first(SLICE_ROWS, _SLICE_BYTES):
         _write_blocking(database, items)
         pending.drop(len(items))
-    _write_blocking(
-        database, [_item(checkpoint), index.opened(checkpoint.cycle) if checkpoint.sequence else index.closed()]
-    )
+    is_log_closed = checkpoint.sequence == 0  # records are numbered from 1, so there is none to replay
+    _write_blocking(database, [_item(checkpoint), index.closed() if is_log_closed else index.opened(checkpoint.cycle)])
     database.flush()
 
 
@@ -352,7 +356,8 @@ class LoggedRows:
         self.before_append()
         if self._is_switching:
             self.log.switch_segment()
-        # Recovery requires the record at a recorded checkpoint.
+        # A new segment's first record is always synced. The database will name its position, and recovery would take
+        # a log without that record for a damaged one.
         self.append_to_log(self._group.rows, self._group.sync or self._is_switching)
 
     def _on_appended(self) -> None:

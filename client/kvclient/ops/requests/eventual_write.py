@@ -1,7 +1,8 @@
 """An eventual put, delete or CRDT operation at its client (R25, R224). The node's side is in `lww.py`.
 
-A put first obtains a version, and then sends the value with it. Attempts with the same version are the same write. So
-there is one rule: **a write changes its version, or becomes a strong write, only if no attempt can have been stored.**
+A put first obtains a *stamp*, which holds its version, and then sends the value with it. Attempts with the same version
+are the same write. So there is one rule: **a write changes its version, or becomes a strong write, only if no attempt
+can have been stored.**
 
     After the reply            State          Does
     is overdue                 HEDGE          also sends the write to another replica
@@ -9,11 +10,11 @@ there is one rule: **a write changes its version, or becomes a strong write, onl
     offers a newer version     TAKE_VERSION   sends the write with that version
     asks for a strong write    CONVERT        makes the same change through `strong_write`
     -- these follow from other states
-    (the write is in doubt)    KEEP_VERSION   replaces the two before: resends the version, which the node must take
+    (the write is in doubt)    KEEP_VERSION   resends the version, which the node must take; no TAKE_VERSION or CONVERT
     (CONVERT is not applied)   FALL_BACK      resends the eventual write, which the node must take
 
 The first attempt is `EventualWrite.start` in the compiled module `call`, and nearly always succeeds. A CRDT operation
-and a put with `exactly_once=False` get no version in advance. They are never hedged, and a lost reply ends them with
+and a put with `exactly_once=False` get no stamp in advance. They are never hedged, and a lost reply ends them with
 OutcomeUnknown.
 """
 
@@ -22,7 +23,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from copy import copy
 from enum import Enum, auto
-from typing import TypeVar, cast
+from typing import Final, TypeVar, cast
 
 from kvclient.consistency import ReadPlan
 from kvclient.errors import KvError
@@ -54,6 +55,7 @@ from kvclient.wire.write_flags import (
 )
 
 Request = TypeVar("Request", bound=Write | Merge)
+_UNKNOWN_BODY: Final = b""
 
 
 class State(Enum):
@@ -108,8 +110,10 @@ async def merge(context: ClientContext, message: Merge, timeout_s: float) -> Ite
             await context.pool.enter_loop()
             _, reply = await MergeAttempts(context, message, deadline_s, may_repeat=False).run(link, reply)
         return cast("ItemReply | Applied | Conflict", reply)
-    finally:  # the new value includes concurrent operations, so drop the cache entry
-        context.cache.on_written(name, began_s, ReadPlan(strong=0, r=message.w), b"")
+    finally:
+        # The new value includes concurrent operations, so the client does not know it, and the cache drops its
+        # entry. The plan only labels a body that is kept: a write to W replicas is as good as a read of that many.
+        context.cache.on_written(name, began_s, ReadPlan(strong=0, r=message.w), _UNKNOWN_BODY)
 
 
 class _EventualAttempts(WriteAttempts[Request, State]):
@@ -152,7 +156,7 @@ class _EventualAttempts(WriteAttempts[Request, State]):
         # The strong write is certainly not applied. If it were in doubt, `_convert` would have raised.
         assert state is State.FALL_BACK
         self.message = copy(self.message)
-        self.message.number = NOT_CONVERTIBLE
+        self.message.number = NOT_CONVERTIBLE  # until it is sent, the number holds this flag (see `write_flags`)
         return self._send(link if link.is_usable else await self._failover.next())
 
     async def _next_link(self, reply: Reply) -> NodeConnection:
@@ -205,7 +209,7 @@ class _EventualAttempts(WriteAttempts[Request, State]):
 
     @abstractmethod
     def _has_sent_value(self) -> bool:
-        """Return False if the latest attempt has only asked for a version, and so has had no effect."""
+        """Return False if the latest attempt has only asked for a stamp, and so has had no effect."""
 
     @abstractmethod
     def _action(self) -> int:
@@ -234,7 +238,8 @@ class PutAttempts(_EventualAttempts[Write]):
         if state is State.HEDGE:
             return self._hedge(link, cast(Late, reply))
 
-        # The other states change the write. An overdue attempt forbids that, but is probably being refused too.
+        # The other states change the write, which is forbidden while an overdue attempt may still be stored. That
+        # attempt is probably being refused too, so wait briefly for its reply.
         if won := await self._failover.race(self._failover.pause_for_earlier(), self._on_earlier):
             return won
         if self._is_in_doubt:
@@ -244,7 +249,7 @@ class PutAttempts(_EventualAttempts[Write]):
         if state is State.KEEP_VERSION:
             # A strong write may have seen another attempt, and any other version would apply the write again (R25).
             message.stamp = stamp_final(message.stamp)
-            message.number = NOT_CONVERTIBLE
+            message.number = NOT_CONVERTIBLE  # a flag, as in FALL_BACK
             return self._send(link)
 
         if state is State.TAKE_VERSION:
@@ -257,13 +262,14 @@ class PutAttempts(_EventualAttempts[Write]):
         return await super()._advance(state, link, reply)
 
     def _hedge(self, link: NodeConnection, late: Late) -> Attempt:
-        has_version = self._has_sent_value()  # if so, the hedge has the same one
+        has_stamp = self._has_sent_value()  # if so, the hedge has the same one
         attempt = self._failover.hedge(link, late, self._send)
-        if not has_version and attempt.link is not link:
+        if not has_stamp and attempt.link is not link:
             late.reply.cancel()  # the hedge gets its own version, so the value must not follow the overdue one (R25)
         return attempt
 
     def _has_sent_value(self) -> bool:
+        # A write that may not be repeated asks for no stamp, so its first message already has the value.
         return bool(self.message.stamp) or not self.may_repeat
 
     def _action(self) -> int:

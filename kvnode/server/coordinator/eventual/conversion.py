@@ -64,7 +64,7 @@ class Conversion:
 
         A write that needs protection but cannot be converted gets the flag `takes_turn` instead (see `turns`).
         """
-        if not is_convertible(write.request.number):
+        if not is_convertible(write.request.number):  # the flag is the number's sign (see `write_flags`)
             write.takes_turn = is_from_release_0_8(write.request)
             return False
         has_record = len(key_state.committed_ballot) + len(key_state.accepted_ballot) > 0  # most keys have none
@@ -103,8 +103,11 @@ class Conversion:
     def reply(self, request: Request, key: bytes, placement: Placement, w: int, result: Result) -> None:
         """Reply to a converted write once a read of any R replicas, with W + R > N, would return it (R243)."""
         voters = placement.voters
-        # The coordinator has committed the write, but the other replicas have only accepted it, and do not show it.
-        is_shown = w <= 1 or must_include_strong_writes(voters, voters.quorums.n - w + 1, placement.store.w)
+        # The coordinator has committed the write, but the other replicas have only accepted it, and do not show it yet.
+        # That is harmless in two cases. With W = 1, the read asks all replicas, and so also the coordinator. And a
+        # read whose R is large enough, for a quorum or for the store's own W, looks for accepted writes itself.
+        r_min = voters.quorums.n - w + 1
+        is_shown = w <= 1 or must_include_strong_writes(voters, r_min, placement.store.w)
         if is_shown or result.kind != APPLIED:
             request.reply_result(result)
         else:
@@ -121,7 +124,7 @@ class Conversion:
         shown = self._rpcs.peers.view.local_bit
         for _ in placement.others:
             index, reply = yield NEXT_REPLY
-            digests = parse_digests(rpc, reply, 1) if isinstance(reply, m.BatchReply) else []
+            digests = parse_digests(rpc, reply, count=1) if isinstance(reply, m.BatchReply) else []
             if digests and digests[0].committed_ballot >= ballot:
                 shown |= 1 << index
             if placement.voters.includes_at_least(shown, w):

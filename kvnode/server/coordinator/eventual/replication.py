@@ -40,6 +40,7 @@ from kvnode.server.runtime import Runtime
 _APPLIED: Final = m.Applied
 _ENTRIES_MAX: Final[int] = m.ENTRIES_MAX
 _REPORTED_REJECTIONS: Final = (codes.CLOCK_SKEW, codes.OVERLOADED)
+"""The codes of a replica's rejection, the message `Refused`, that reach the client. Others count as no quorum."""
 
 
 class PendingWrite:
@@ -84,6 +85,10 @@ class Batch:
     """Writes with the same replicas and the same W, which are sent and acknowledged together."""
 
     def __init__(self, first: PendingWrite, local: int, may_be_kept: bool = False) -> None:
+        """Begin a batch. `may_be_kept` means that some replica may have stored an earlier attempt of `first`.
+
+        A write that fails is then reported as unknown, and not as "not applied" (see `_give_up`).
+        """
         self.writes = [first]
         self.newest = {first.key: first}
         """Each key's write with the greatest version. Only these are sent."""
@@ -280,7 +285,7 @@ class Replication:
             self._count_outcomes(rpc, batch, index, reply)
         elif isinstance(reply, m.Written) and len(batch.newest) == 1:
             batch.newest[batch.writes[0].key].superseded |= reply.superseded
-            acks.on_stored(index, False)
+            acks.on_stored(index, is_stand_in=False)
         elif reply is EXPIRED:
             acks.abandon()
         else:
@@ -303,12 +308,13 @@ class Replication:
         if len(outcomes) != len(sent):
             rpc.protocol_error = m.MessageError(f"invalid reply to {len(sent)} entries: {len(outcomes)} outcomes")
             batch.acks.on_unknown(index)
-        elif m.ENTRY_STALE in outcomes:  # the replica has stored only a part, and the writes share one count
+        elif m.ENTRY_STALE in outcomes:
+            # The replica has rejected a write as too old (R37). It may have stored the others, but they share a count.
             mark("batch-has-stale-entry")
             batch.acks.on_unknown(index)
         else:
             batch.acks.on_stored(index, reply.is_standing_in != 0)
-            if m.ENTRY_SUPERSEDED in outcomes:
+            if m.ENTRY_SUPERSEDED in outcomes:  # the replica has a greater version, which counts as a copy
                 for write, outcome in zip(sent.values(), outcomes, strict=True):
                     write.superseded |= outcome == m.ENTRY_SUPERSEDED
 

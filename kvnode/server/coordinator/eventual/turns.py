@@ -39,8 +39,9 @@ def is_from_release_0_8(request: Request) -> bool:
     """Return whether `request` comes from a client of release 0.8, directly or through another node."""
     link = request.link
     if isinstance(link, SocketLink):
+        # Only this version needs turns: earlier clients cannot take an offer, and later ones convert their writes.
         return link.greeting.get("version") == m.MIN_VERSION_OFFERS
-    return request.number == TAKES_TURNS
+    return request.number == TAKES_TURNS  # the forwarding node puts this flag in place of the number
 
 
 class Turns:
@@ -61,6 +62,7 @@ class Turns:
 
     def take(self, rpc: Rpc, write: PendingWrite) -> Steps:
         """Hold back the key's strong writes until `end`, and wait a limited time for the one that has begun."""
+        # The strong write may be a transaction, so a turn has the same limit as any wait for a transaction's lock.
         self._hold(write.key, write.request, INTENT_WAIT_S + TICK_S)
         if wait_s := self.announce_wait(write):
             mark("write-waits-for-its-turn")
@@ -73,7 +75,8 @@ class Turns:
         # Without a quorum the strong write cannot end, and a default write must not depend on one.
         if not (self._is_changing(write.key) and write.placement.voters.can_complete_round(peers.responsive)):
             return 0.0
-        # The wait may end a tick late, and the write needs the rest of its timeout to be stored.
+        # The wait may end a tick late, and storing takes a round trip to W replicas. The wait gets half of the timeout
+        # that remains besides those, so that the write can still be stored afterwards.
         trips_s = sorted([peers.round_trip_s(index) for index in write.placement.others])
         storing_s = max(trips_s[: write.w - 1], default=0.0)
         limit_s = min(INTENT_WAIT_S, (write.deadline_s - request.started_s - TICK_S - storing_s) / 2)
@@ -93,7 +96,8 @@ class Turns:
 
     def end(self, write: PendingWrite, version: Version = NO_VERSION) -> None:
         """End a write's turn, and any reservation for its `version`, in the next iteration of the event loop."""
-        # The caller may run inside the key's queue, which could go on to fail the very writes that a release starts.
+        # The caller may run inside the key's queue while that is failing its operations. Ending the hold now would
+        # start a held write, which the queue would then report as not applied.
         self._rpcs.pause(partial(self._strong.release, write.key, version), 0.0)
         self._rpcs.pause(partial(self._strong.release, write.key, write.request), 0.0)
 
