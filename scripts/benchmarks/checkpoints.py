@@ -21,6 +21,7 @@ import uvloop
 from kvclient.wire.values import body_pack, name_hash
 from kvnode.config import Config, Limits
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
+from kvnode.core.model.row_key import partition_prefix
 from kvnode.core.model.version import ballot_make, version_strong
 from kvnode.server.process.process import SWITCH_INTERVAL_S
 from kvnode.server.storage import backends
@@ -68,7 +69,7 @@ def _rows(keys: int, value_bytes: int) -> Iterator[tuple[bytes, KeyState]]:
     for at in range(keys):
         name = b"default\0key%08d" % at
         record = Record(body_pack(version_strong(ballot, 0), 0, 0, rng.randbytes(1 + value_bytes)), b"")
-        key = (name_hash(name) % Config.partitions).to_bytes(2, "big") + name
+        key = partition_prefix(name_hash(name) % Config.partitions) + name
         yield key, EMPTY_KEY_STATE._replace(committed_ballot=ballot, committed=record)
 
 

@@ -18,6 +18,7 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from kvclient import Kv, KvError
+from kvnode.core.model.row_key import name_of
 from kvnode.server import messages as m
 from kvnode.testing.checker.guarantees import violations
 from kvnode.testing.checker.operation import Operation
@@ -178,7 +179,7 @@ class AimedCheck:
         if isinstance(message, m.Records) and not message.number:
             keys = []  # a read repair is no step of a transfer
         for waiter in self._waiters[step]:
-            if not waiter.arrived.done() and (keys is None or any(key[2:] == waiter.name for key in keys)):
+            if not waiter.arrived.done() and (keys is None or any(name_of(key) == waiter.name for key in keys)):
                 waiter.skips -= 1
                 if waiter.skips < 0:
                     waiter.arrived.set_result(node)

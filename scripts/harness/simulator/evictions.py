@@ -7,6 +7,7 @@ from typing import Final
 
 from kvclient.wire.values import Version, body_content, body_version, content_payload
 from kvnode.core.model.record import KeyState, entry_body
+from kvnode.core.model.row_key import name_of
 from kvnode.core.model.version import version_successor
 from kvnode.testing.checker.keyed import value_after
 from kvnode.testing.checker.operation import Operation
@@ -26,7 +27,9 @@ class Evictions:
         for body in (key_state.accepted.body, key_state.committed.body, entry_body(key_state.overlay)):
             if body and key.startswith(self._prefix, 2):
                 content = body_content(body)
-                self._versions[key[2:], content_payload(content) if content else _TOMBSTONE].add(body_version(body))
+                self._versions[name_of(key), content_payload(content) if content else _TOMBSTONE].add(
+                    body_version(body)
+                )
 
     def has_evicted(self, write: Operation) -> bool:
         """Return whether a disk has had the tombstone that evicts `write`: the successor of its value's version."""

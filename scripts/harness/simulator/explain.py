@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 
 from kvclient.wire.frames import Decoder
 from kvnode.core.model.record import KeyState
+from kvnode.core.model.row_key import name_of
 from kvnode.server import messages as m
 from kvnode.testing.checker.operation import describe
 from kvnode.testing.simulation.loop import EPOCH_S
@@ -107,7 +108,7 @@ class _Timeline:
         self, before: Callable[[int, bytes, KeyState], None] | None
     ) -> Callable[[int, bytes, KeyState], None]:
         def on_written(index: int, key: bytes, key_state: KeyState) -> None:
-            if key[2:] == self._name:
+            if name_of(key) == self._name:
                 state = self._notation.key_state(key_state)
                 if self._disks.get(index) != state:
                     self._disks[index] = state
@@ -132,10 +133,10 @@ class _Timeline:
     def _on_message(self, source: str, target: str, connection: int, message: Any) -> None:
         if isinstance(message, m.Commits):
             for key, ballot in zip(message.commits[::2], message.commits[1::2], strict=True):
-                if key[2:] == self._name:
+                if name_of(key) == self._name:
                     self.add("message", f"{source} > {target}", f"commit {self._notation.ballot(ballot)}")
             return
-        if isinstance(message, m.Records) and not message.number and message.fields[0][2:] == self._name:
+        if isinstance(message, m.Records) and not message.number and name_of(message.fields[0]) == self._name:
             self.add("message", f"{source} > {target}", self._notation.message(message))
             return
         if isinstance(message, m.PrepareBatch | m.AcceptBatch | m.ReadBatch | m.BatchReply):
@@ -146,7 +147,7 @@ class _Timeline:
                 self._on_message(source, target, connection, item)
             return
         number = getattr(message, "number", 0)
-        if self._name in (getattr(message, "name", b""), getattr(message, "key", b"")[2:]):
+        if self._name in (getattr(message, "name", b""), name_of(getattr(message, "key", b""))):
             self._requests.add((connection, source, number))
         elif not number or (connection, target, number) not in self._requests:
             return

@@ -38,6 +38,7 @@ from kvclient.wire.values import (
 from kvnode.core.eventual_write import placeholder_base
 from kvnode.core.model.crdt import merge_overlay
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState, Record, entry_is_crdt, entry_version
+from kvnode.core.model.row_key import name_of, prefix_of
 from kvnode.core.model.version import (
     ABSENT_VERSION,
     PURGE_PLACEHOLDER,
@@ -300,7 +301,9 @@ class Oracle:
                 continue
             given, key_state = known.promises.get(replica, NO_BALLOT), known.disks.get(replica, EMPTY_KEY_STATE)
             floor = (
-                NO_BALLOT if key_state.accepted_ballot or key_state.committed_ballot else floors.get(key[:2], NO_BALLOT)
+                NO_BALLOT
+                if key_state.accepted_ballot or key_state.committed_ballot
+                else floors.get(prefix_of(key), NO_BALLOT)
             )
             if not (key_state.accepted_ballot or key_state.committed_ballot):
                 self.tombstones.check_floor(replica, key, _name(key), NO_BALLOT, floor)
@@ -597,7 +600,7 @@ class Oracle:
 
 
 def _name(key: bytes) -> str:
-    return repr(key[2:].replace(b"\0", b"/").decode(errors="replace"))
+    return repr(name_of(key).replace(b"\0", b"/").decode(errors="replace"))
 
 
 def _record(record: Record) -> str:

@@ -18,6 +18,7 @@ from kvclient.errors import KvError
 from kvclient.wire.values import body_content, body_times, body_version
 from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import KeyState
+from kvnode.core.model.row_key import name_of
 from kvnode.core.model.version import version_text
 from kvnode.core.paxos.register import visible_body
 from kvnode.testing.simulation.world import SimHost
@@ -128,7 +129,7 @@ class QuiescenceCheck:
         """Wait until no intent or commit record remains (R55). Nodes with corrupted disks are skipped."""
         end_s = self._world.loop.now_s + TRANSACTIONS_S
         while left := [
-            f"{key[2:]!r} at {host.name}"
+            f"{name_of(key)!r} at {host.name}"
             for host in self._world.members
             if host.is_serving and host.index not in self._nemesis.damaged
             for key, row in host.engine.scan(b"", b"\xff\xff")
@@ -165,7 +166,7 @@ class QuiescenceCheck:
             for key, row in host.engine.scan(b"", b"\xff\xff"):
                 body = visible_body(_latest(host, key, row))
                 if body and (not body_content(body) or 0 < body_times(body)[0] <= host.clock.wall_ms()):
-                    left.append(f"{key[2:]!r} at {host.name}: {version_text(body_version(body))}")
+                    left.append(f"{name_of(key)!r} at {host.name}: {version_text(body_version(body))}")
         return "; ".join(left)
 
     # -- reads

@@ -23,6 +23,7 @@ from typing import Any, Final
 import msgspec
 
 from kvclient.wire.lock_keys import TOKENS
+from kvnode.core.model.row_key import name_of
 from kvnode.server.storage import row_codec
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.world import SimHost
@@ -145,9 +146,9 @@ class RestoredStart:
         """Check that every replica starts with its keys, because they count as chosen without a round (R146)."""
         for line in self._saved:
             key = self._context.row_key(line["key"], line["store"])
-            for host in self._world.owners(key[2:]):
+            for host in self._world.owners(name_of(key)):
                 if key not in host.disk.rows:
-                    fail_check("replica starts without a restored key", f"{key[2:]!r} at {host.name}")
+                    fail_check("replica starts without a restored key", f"{name_of(key)!r} at {host.name}")
 
     def check(self) -> None:
         """Check that the nodes that came later have dropped the rows of their own backups (R147)."""

@@ -10,6 +10,7 @@ from typing import Any
 from kvclient.wire.values import NO_BALLOT, body_without_payload
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
+from kvnode.core.model.row_key import name_of, prefix_of
 from kvnode.core.paxos.register import make_digest, visible_body
 from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.register_cache import Registers
@@ -51,13 +52,13 @@ class ShortcutCheck:
     def check_digest(self, key: bytes, digest: bytes) -> None:
         """Check a digest against the key's row and the current purge floor."""
         state = self._durable(key)
-        if state is not None and digest != make_digest(state, self._registers.floors.get(key[:2], NO_BALLOT)):
+        if state is not None and digest != make_digest(state, self._registers.floors.get(prefix_of(key), NO_BALLOT)):
             fail_check("digest is outdated", row_codec.describe(key))
 
     def check_header_of(self, key: bytes) -> None:
         """Check the header that a scan would now use for `key`, if there is one."""
         headers: dict[bytes, bytes] = {}
-        self._registers._engine.keys_by_name(key[2:], key[2:] + b"\0", False, 2, headers)
+        self._registers._engine.keys_by_name(name_of(key), name_of(key) + b"\0", False, 2, headers)
         self._check_headers(headers)
 
     def _check_headers(self, headers: dict[bytes, bytes]) -> None:

@@ -20,6 +20,7 @@ import kvclient
 from kvclient.wire.values import body_content
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.record import ENTRY_BODY_AT
+from kvnode.core.model.row_key import name_of, store_of
 from kvnode.core.store_record import Tables
 from kvnode.server import messages as m
 from kvnode.server.cluster.view import View
@@ -151,9 +152,9 @@ class SettingsOperator:
             for key, row in host.engine.scan(b"", b"\xff\xfe") if host.is_serving else ():
                 bodies = (row.accepted.body, row.committed.body, row.overlay[ENTRY_BODY_AT:])
                 if any(bodies) and not host.node.view.is_row_key(key):
-                    fail_check("store with data changes its hash tags", f"{host.name} cannot find {key[2:]!r}")
-                if key[2:].partition(b"\0")[0].decode() in counters and any(map(_is_plain, bodies)):
-                    fail_check("store with data changes its type", f"{host.name} has a plain value of {key[2:]!r}")
+                    fail_check("store with data changes its hash tags", f"{host.name} cannot find {name_of(key)!r}")
+                if store_of(key).decode() in counters and any(map(_is_plain, bodies)):
+                    fail_check("store with data changes its type", f"{host.name} has a plain value of {name_of(key)!r}")
 
 
 def _differs(tables: Tables, host: SimHost) -> bool:

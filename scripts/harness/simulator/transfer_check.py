@@ -23,6 +23,7 @@ from kvclient.wire.values import body_version
 from kvnode.core.membership import Epoch
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, entry_body, entry_version
+from kvnode.core.model.row_key import name_of, partition_prefix, prefix_of
 from kvnode.core.model.version import ballot_text, version_text
 from kvnode.server import messages as m
 from kvnode.server.rebalance import batches
@@ -121,7 +122,7 @@ class TransferCheck:
         return {
             key: row
             for key, row in self._expected[view.names[sender], view.epoch].items()
-            if key[:2] == partition.to_bytes(2, "big")
+            if prefix_of(key) == partition_prefix(partition)
             and (voters := view.of_key(key).voters).members >> sender & 1
             and voters.joining & view.local_bit
         }
@@ -132,7 +133,7 @@ class TransferCheck:
         rows = self._oracle.rows_of(receiver.replica)
         for key, row in expected.items():
             if lacking := _lacking(row, rows.get(key, EMPTY_KEY_STATE)):
-                name = key[2:].replace(b"\0", b"/").decode()
+                name = name_of(key).replace(b"\0", b"/").decode()
                 fail_check("transfer omits a write", f"{name!r}: {receiver.name} lacks {lacking} of {sender.name}")
 
     # -- the power cuts

@@ -16,6 +16,7 @@ from kvclient.wire.values import NO_BALLOT, Ballot, body_version
 from kvnode.core.membership import Epoch
 from kvnode.core.model.operation import APPLIED
 from kvnode.core.model.record import Entry, Record, entry_version
+from kvnode.core.model.row_key import name_of, prefix_of
 from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import item_number
@@ -48,7 +49,7 @@ def follow_placement(world: SimWorld, oracle: Oracle) -> None:
     """Tell the oracle which disks hold which keys, as the ring changes and disks are lost."""
 
     def is_replica(replica: int, key: bytes) -> bool:
-        hosts = world.members if key.startswith(RING_PREFIX) else world.owners(key[2:])
+        hosts = world.members if key.startswith(RING_PREFIX) else world.owners(name_of(key))
         return any(host.replica == replica for host in hosts)
 
     def has_entered(replica: int, key: bytes) -> bool:
@@ -90,7 +91,7 @@ def witness(host: SimHost, oracle: Oracle) -> None:
         def on_yes(reply: Any) -> None:
             for (key, _), promised, ack in zip(batch.items, promises, reply.acks, strict=True):
                 if parse_ack(ack)[0] == m.PURGE_DONE:
-                    oracle.on_removed(replica, key, promised, floors.get(key[:2], NO_BALLOT))
+                    oracle.on_removed(replica, key, promised, floors.get(prefix_of(key), NO_BALLOT))
 
         purge(WitnessedLink(link, m.BatchReply, on_yes), batch)
 

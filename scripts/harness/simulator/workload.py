@@ -17,6 +17,7 @@ import kvclient
 from kvclient.errors import EtagMismatch, KvError, OperationRefused, OutcomeUnknown
 from kvclient.wire.lock_keys import TOKENS
 from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version
+from kvnode.core.model.row_key import prefix_of
 from kvnode.core.model.version import version_text
 from kvnode.server.coordinator.hints.store import PREFIX
 from kvnode.server.storage.row_codec import meta_key
@@ -119,7 +120,7 @@ class RunContext:
 
     def _is_hinted(self, key: str, version: Version) -> bool:
         """Return whether some disk holds an eventual write as a hint, which is enough for w="any" (R28)."""
-        end = f"/{self.row_key(key)[:2].hex()}/default\0{key}".encode()
+        end = f"/{prefix_of(self.row_key(key)).hex()}/default\0{key}".encode()
         for host in self.world.hosts:
             for name, row in host.disk.rows.items():
                 if name.startswith(_HINT) and name.endswith(end) and row.find(version) >= 0:

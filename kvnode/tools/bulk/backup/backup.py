@@ -19,6 +19,7 @@ from typing import IO, TypeVar
 
 from kvclient import AccessDenied, Item, Kv, QuorumUnreachable
 from kvclient.internal import Partitions
+from kvnode.core.model.row_key import partition_prefix
 from kvnode.tools.admin import output
 from kvnode.tools.bulk import pipes
 from kvnode.tools.bulk.backup import archive, pacing, snapshot
@@ -159,7 +160,7 @@ class _SnapshotReader:
 
     async def pages(self, partition: int, pacer: pacing.Pacer) -> AsyncIterator[Items]:
         """Yield a partition's items page by page. Keys locked by a transaction are left for `locked_items`."""
-        prefix = partition.to_bytes(2, "big")
+        prefix = partition_prefix(partition)
         replicas = self.snapshot.replicas(partition)
         start = prefix
         try:

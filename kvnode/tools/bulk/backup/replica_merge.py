@@ -21,6 +21,7 @@ from kvnode.core.model.crdt import combine_entries
 from kvnode.core.model.dedup import DedupTable, decode_txn_state
 from kvnode.core.model.intents import Intent, TxnId
 from kvnode.core.model.record import NO_RECORD, Entry, KeyState, Record, entry_body
+from kvnode.core.model.row_key import name_of
 from kvnode.core.model.version import version_is_absent
 from kvnode.core.paxos.proposer import ReplicaState, entry_to_fold, select_base
 from kvnode.core.txn.participant import has_committed
@@ -35,7 +36,7 @@ give up, because no ballot is higher.
 
 def split_key(row_key: bytes) -> tuple[str, str]:
     """Split a storage key into (store, key). The store is empty for the cluster's internal keys (R39)."""
-    store, _, key = row_key[2:].decode().partition("\0")
+    store, _, key = name_of(row_key).decode().partition("\0")
     return store, key
 
 

@@ -20,6 +20,7 @@ from kvclient import AccessDenied, Kv, Overloaded
 from kvclient.internal import EXPIRED, UNSENT, ClientRequest, Partitions, Reply
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes
+from kvnode.core.model.row_key import partition_prefix
 
 PAUSES_MS = (70, 70, 70, 70, 200, m.SNAPSHOT_PAUSE_MS_MAX)
 """The longest time for which nodes may stay paused, in milliseconds, with one entry for each snapshot attempt.
@@ -231,7 +232,7 @@ class ClusterSnapshot:
         Raises NoSnapshot or AccessDenied.
         """
         replicas = self.replicas(partition)
-        end = (partition + 1).to_bytes(2, "big")
+        end = partition_prefix(partition + 1)
         pages: dict[str, m.SnapshotPage] = {}
         give_up_s = self._loop.time() + self._timeout_s
         while not self._covers(replicas, pages):
