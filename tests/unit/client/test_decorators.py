@@ -42,6 +42,24 @@ def wrapped_async(function):
     return wrapper
 
 
+class Proxy:
+    """A wrapper that passes for its function, as those of the library wrapt do. `finish` gets the function's result."""
+
+    def __init__(self, function, finish=lambda result: result):
+        self.__wrapped__ = function
+        self._finish = finish
+
+    @property
+    def __class__(self):
+        return self.__wrapped__.__class__
+
+    def __getattr__(self, name):
+        return getattr(self.__wrapped__, name)
+
+    def __call__(self):
+        return self._finish(self.__wrapped__())
+
+
 def partial_object(function):
     return partial(callable_object(function))
 
@@ -51,7 +69,7 @@ def wrapped_partial(function):
 
 
 EVIDENT = (lambda function: function, partial, callable_object, partial_object)
-WRAPPERS = (wrapped, wrapped_partial)
+WRAPPERS = (wrapped, wrapped_partial, Proxy)
 WRAPPED_GENERATORS = [
     *(wrap(function) for wrap in WRAPPERS for function in (generator, async_generator)),
     contextmanager(generator),
@@ -86,7 +104,7 @@ def test_the_blocking_client_refuses_a_function_whose_body_runs_later(blocking, 
 
 
 def test_the_blocking_client_refuses_the_result_of_a_wrapper_that_has_not_run_its_body(blocking, hold):
-    for function in (*WRAPPED_GENERATORS, wrapped(coroutine), lambda: coroutine()):
+    for function in (*WRAPPED_GENERATORS, wrapped(coroutine), Proxy(coroutine), lambda: coroutine()):
         decorated = hold(blocking)(function)
         with pytest.raises(kvclient.InvalidRequest, match="only after the key is released"):
             decorated()
@@ -122,6 +140,8 @@ def test_the_blocking_client_protects_each_function_that_has_ended_when_it_retur
         *(disguise(is_held) for disguise in (*EVIDENT, *WRAPPERS)),
         wraps(is_held_async)(lambda: asyncio.run(is_held_async())),
         wraps(each_is_held)(lambda: list(each_is_held())),
+        Proxy(is_held_async, asyncio.run),
+        Proxy(each_is_held, list),
         lambda: (each for each in is_held()),  # it prepares its generator under the lock
     ):
         assert list(hold(blocking)(function)()) == [True]

@@ -131,7 +131,10 @@ def _called(function: Any) -> Any:
     """Return the function that a call of `function` enters, if that is a partial or a callable object."""
     while isinstance(function, partial):
         function = function.func
-    return function if inspect.isroutine(function) or not callable(function) else type(function).__call__
+    # A wrapper from the library wrapt passes for the function inside it, but may run that function's body to its end.
+    is_proxy = type(function) is not function.__class__
+    is_function = inspect.isroutine(function) and not is_proxy
+    return function if is_function or not callable(function) else type(function).__call__
 
 
 def _innermost(function: Any) -> Any:
