@@ -106,6 +106,19 @@ async def test_cancellations_do_not_postpone_the_strong_read(cluster, kv, monkey
         assert (await anext(states)).value == 1
 
 
+async def test_cancellations_do_not_hide_that_the_client_is_closed(cluster, kv, monkeypatch):
+    # The cancelled poll would last for 30 s. The pause before the strong read never ends, as if each were cancelled.
+    states = kv.watch("k")
+    assert await anext(states) is None
+    hold_polls(cluster)
+    await cancel_a_poll(cluster, states)
+    await kv.close()
+    monkeypatch.setattr(watch.runtime, "fraction", lambda: 1e6)
+    async with asyncio.timeout(10):
+        with pytest.raises(kvclient.NotConnected):
+            await anext(states)
+
+
 async def test_a_state_whose_merge_has_failed_is_delivered_later(kv):
     failures = [LookupError()]
 

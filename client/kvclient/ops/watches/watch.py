@@ -115,13 +115,16 @@ class KeyWatch:
         """Run `_wait_for_change`, or the rest of it if it was cancelled."""
         context = self._context
         changed = None
+        link = _best_replica(context, self._name)
+        ends_s = context.loop.time() + (PAUSE_S if link is None else _poll_s(context, link, body))
         if self._poll_ends_s is None:
-            link = _best_replica(context, self._name)
-            self._poll_ends_s = context.loop.time() + (PAUSE_S if link is None else _poll_s(context, link, body))
+            self._poll_ends_s = ends_s
             changed = await _wait_for_change(context, self._name, body)
         else:
             # With a new time limit, a caller that often stops waiting would never get the strong read that finds an
             # expiry or a missed change. A strong read at once could miss an eventual write that it has just received.
+            # The limit shrinks if no replica is left, because only the strong read reports an outage or a close.
+            self._poll_ends_s = min(self._poll_ends_s, ends_s)
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(self._poll_ends_s):
                     changed = await _wait_for_change(context, self._name, body)
