@@ -193,19 +193,23 @@ class Thread:
         if self._blocks.pop(block, None) is not None:
             self.run(_leave(block), has_effect=True)
 
-    def _release_at_exit(self) -> threads.Signal | None:
+    def _release_at_exit(self, on_end: Callable[[], None]) -> None:
         """Start to leave the main thread's blocks. A daemon thread may still be working inside its own."""
         of_main = [block for block, is_main in self._blocks.copy().items() if is_main]
         if blocks := [block for block in of_main if self._blocks.pop(block, None) is not None]:
             with suppress(NotConnected):  # another thread is closing the client, which releases them
-                return self._submit(self._leave_blocks(blocks), None).ended
-        return None
+                self._submit(self._leave_blocks(blocks, on_end), None)
+                return
+        on_end()
 
-    async def _leave_blocks(self, blocks: list[AbstractAsyncContextManager[Any]]) -> None:
-        queues = list(self.kv._context.locks.queues.values())
-        await asyncio.gather(*map(_leave, blocks), return_exceptions=True)
-        for queue in queues:  # otherwise the next waiter would wait until this client's place has expired
-            await queue.until_left()
+    async def _leave_blocks(self, blocks: list[AbstractAsyncContextManager[Any]], on_end: Callable[[], None]) -> None:
+        try:
+            queues = list(self.kv._context.locks.queues.values())
+            await asyncio.gather(*map(_leave, blocks), return_exceptions=True)
+            for queue in queues:  # otherwise the next waiter would wait until this client's place has expired
+                await queue.until_left()
+        finally:
+            on_end()
 
     def stop(self) -> None:
         """Close the client, and wait up to `CLOSE_S` for pending calls and the thread to end. Idempotent."""

@@ -19,6 +19,7 @@ import asyncio
 import atexit
 import os
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
@@ -30,8 +31,8 @@ from kvclient.shutdown import late_release, loop_end
 PARK_S: Final = 1.0
 """The longest time for which the exit waits for loops that are blocked, for example by an `update` function."""
 
-Release = Callable[[], threads.Signal | None]
-"""Starts to release the main thread's locks on a loop. Returns a signal for the end, or None if there are none."""
+Release = Callable[[Callable[[], None]], None]
+"""Starts to release the main thread's locks on a loop. Its argument is called at the end, on any thread."""
 
 
 class _Running(NamedTuple):
@@ -45,7 +46,7 @@ _loops: Final[dict[asyncio.AbstractEventLoop, _Running]] = {}
 
 
 @contextmanager
-def parked_at_exit(loop: asyncio.AbstractEventLoop, release: Release = lambda: None) -> Iterator[None]:
+def parked_at_exit(loop: asyncio.AbstractEventLoop, release: Release = lambda on_end: on_end()) -> Iterator[None]:
     """If the program exits during the `with` block, call `release` and then park `loop`.
 
     The block must both run and close the loop.
@@ -77,10 +78,17 @@ def _own_loops() -> dict[asyncio.AbstractEventLoop, _Running]:
 
 
 def _release_all() -> None:
+    # After Ctrl-C, Python exits without waiting for its threads, which may be working under the main thread's locks.
+    # `is_alive` would not do, because an interrupted `join` can mark a running thread as stopped.
+    if any(not thread.daemon and thread is not threading.main_thread() for thread in threading.enumerate()):
+        return
+    # These are not `threads.Signal`s, whose wait would let gevent resume greenlets while their locks are released.
+    pending = [(running, _held_lock()) for running in _own_loops().values()]
+    for running, releasing in pending:
+        running.release(releasing.release)
     until_s = runtime.monotonic_s() + late_release.RELEASE_S
-    for released in [running.release() for running in _own_loops().values()]:
-        if released is not None:
-            released.wait(max(0.0, until_s - runtime.monotonic_s()))
+    for _, releasing in pending:
+        releasing.acquire(timeout=max(0.0, until_s - runtime.monotonic_s()))
 
 
 def _park_all() -> None:

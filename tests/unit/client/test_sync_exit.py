@@ -180,6 +180,18 @@ if child := os.fork():
 else:
     (own := kv.lock("child", ttl=600)).acquire()
 """
+INTERRUPTED_JOIN = """
+import signal
+signal.signal(signal.SIGINT, signal.default_int_handler)
+lock.acquire()
+threading.Thread(target=threading.Event().wait).start()
+threading._register_atexit(signal.raise_signal, signal.SIGINT)  # Ctrl-C, as the exit starts to wait for threads
+"""
+GREENLET_AT_THE_END = """
+import gevent
+lock.acquire()
+at_exit = lambda: gevent.spawn(os._exit, 3)
+"""
 HOLDS_AFTER_WAITING = """
 kv.put(kvclient.wire.lock_keys.queue_key("lock"), [[1, "0123456789abcdef"]])  # a waiter that has died
 lock.acquire()
@@ -310,6 +322,23 @@ def test_the_exit_of_a_forked_child_releases_only_its_own_blocking_locks(served)
     """R228."""
     ended = run(HOLDER + HOLDER_FORKS, served)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "True\n", "")
+    assert keys(served) == []
+
+
+@pytest.mark.slow
+def test_an_exit_that_has_stopped_waiting_for_a_thread_leaves_the_main_threads_lock(served):
+    """R228."""
+    ended = run(HOLDER + INTERRUPTED_JOIN, served)
+    assert "KeyboardInterrupt" in ended.stderr
+    assert keys(served) == ["lock"]
+
+
+@pytest.mark.extras
+def test_the_release_at_the_exit_lets_no_greenlet_run(served):
+    """R228."""
+    pytest.importorskip("gevent")
+    ended = run("from gevent import monkey; monkey.patch_all()" + HOLDER + GREENLET_AT_THE_END, served)
+    assert (ended.returncode, ended.stderr) == (0, "")
     assert keys(served) == []
 
 
