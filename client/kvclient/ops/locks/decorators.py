@@ -35,20 +35,20 @@ class Decorator(ContextDecorator):
     def _for_one_call(self) -> AbstractContextManager[object]:
         return cast(AbstractContextManager[object], self)
 
-    def __call__(self, function: Function) -> Function:
-        """Return a function that calls `function` inside this context manager."""
-        if _is_async(_called(function)) or _is_generator(_called(function)):
-            raise self._refusal(function, is_async=_is_async(_called(function)))
-        innermost = _innermost(function)
+    def __call__(self, func: Function) -> Function:
+        """Return a function that calls `func` inside this context manager."""
+        if _is_async(_called(func)) or _is_generator(_called(func)):
+            raise self._refusal(func, is_async=_is_async(_called(func)))
+        innermost = _innermost(func)
 
-        @wraps(function)
+        @wraps(func)
         def protected(*arguments: Any, **options: Any) -> Any:
             with self._for_one_call():
-                result = function(*arguments, **options)
+                result = func(*arguments, **options)
                 is_awaited = isinstance(result, Coroutine) or (_is_async(innermost) and inspect.isawaitable(result))
                 if is_awaited or _has_yet_to_run(innermost, result):
                     _discard(result)
-                    raise self._refusal(function, is_async=is_awaited or _is_async(innermost))
+                    raise self._refusal(func, is_async=is_awaited or _is_async(innermost))
                 return result
 
         return cast(Function, protected)
@@ -68,22 +68,22 @@ class AsyncDecorator(AsyncContextDecorator):
     def _for_one_call(self) -> AbstractAsyncContextManager[object]:
         return cast(AbstractAsyncContextManager[object], self)
 
-    def __call__(self, function: Function) -> Function:
-        """Return a coroutine function that calls `function`, and awaits its result, inside this context manager."""
+    def __call__(self, func: Function) -> Function:
+        """Return a coroutine function that calls `func`, and awaits its result, inside this context manager."""
         remedy = f"write `async with kv.{self._call}(...):` inside an async function"
-        if _is_generator(_called(function)):
-            raise _too_early(self._call, function, remedy)
-        innermost = _innermost(function)
+        if _is_generator(_called(func)):
+            raise _too_early(self._call, func, remedy)
+        innermost = _innermost(func)
 
-        @wraps(function)
+        @wraps(func)
         async def protected(*arguments: Any, **options: Any) -> Any:
             async with self._for_one_call():
-                result = function(*arguments, **options)
+                result = func(*arguments, **options)
                 if not _has_yet_to_run(innermost, result) or inspect.isawaitable(result):
                     result = await result
                 if _has_yet_to_run(innermost, result):
                     _discard(result)
-                    raise _too_early(self._call, function, remedy)
+                    raise _too_early(self._call, func, remedy)
                 return result
 
         return cast(Function, protected)
