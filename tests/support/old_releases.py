@@ -26,6 +26,7 @@ COMMITS = {
     "0.8.0": "64d6f3e269f1052f86049f2e030e84f6eeae51e2",
     "0.9.0": "283e2fba4b41d017059bcc10f1179231d6f105da",
     "0.10.0": "365adc69c0f5bd5bfffb599124e99f7b4aaf085f",
+    "0.11.0": "6ab1dfedff73e276505fc64be9486b908abdfd9a",
 }
 
 
