@@ -238,7 +238,7 @@ def test_release_0_4_cannot_found_a_restored_cluster(install_release: Callable[[
         founders = [start(name, "--restore", "backup") for name in ("n1", "n2", "n3")]
         assert [logs(node, " serves on ") for node in founders] == [" serves on "] * 3
         foreign = start("n4", env=released)
-        assert logs(foreign, " serves on ", "older than 0.10") == "older than 0.10"
+        assert logs(foreign, " serves on ", "older than 0.11") == "older than 0.11"
 
         founders[0].kill()
         founders[0].wait()

@@ -26,7 +26,7 @@ from kvclient.wire.integers import split_sum
 from kvclient.wire.values import Ballot, Version
 
 PROTOCOL_VERSION: Final = 1
-VERSION: Final = 14
+VERSION: Final = 15
 """The feature version: a number that says which optional parts of the protocol a node or a client supports.
 
 Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version adds features:
@@ -39,6 +39,7 @@ Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version a
 - 12 (0.9): nodes refuse convertible requests.
 - 13 (0.10): nodes give a turn to a write that cannot be converted.
 - 14 (0.11): `Scan.confirming`.
+- 15 (0.12): the settings that are declared with `since=15`.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3

@@ -245,8 +245,8 @@ class Identities:
         if fields.get("version", 1) < MIN_VERSION_PEER:
             # Not IDENTITY_REJECTED, which would let one new node stop all the old ones.
             return codes.PROTOCOL_ERROR, (
-                f"{name} runs a release older than 0.10, which cannot share a cluster with 0.11; upgrade every node to"
-                " 0.10 first, release by release, or stop all nodes and upgrade them together (docs/how-to/upgrade.md)"
+                f"{name} runs a release older than 0.11, which cannot share a cluster with 0.12; upgrade every node to"
+                " 0.11 first, release by release, or stop all nodes and upgrade them together (docs/how-to/upgrade.md)"
             )
         # This precedes the checks of membership, whose rejections could stop a node of the other cluster (R189).
         if self.has_served and self.is_foreign(fields):
