@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from kvclient.wire.client_messages import ADD
+from kvclient.wire.crdt import TAG_SET
 from kvclient.wire.integers import INTEGER_MIN
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version, body_pack
+from kvnode.core.model.crdt import DELETES, CrdtOp, Origin, apply_op
+from kvnode.core.model.dedup import DedupTable
+from kvnode.core.model.intents import Intent
 from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, Edit, Operation
 from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
@@ -36,6 +41,23 @@ def record(number: int, value: bytes = b"v", expires_at_ms: int = 0, dedup_table
     return Record(body(value, version(number), expires_at_ms), dedup_table)
 
 
+def locked(unlocked: Record, pending: bytes) -> Record:
+    """Return the record with a transaction's intent to write the body `pending`, or only to check the key if empty."""
+    table = DedupTable()
+    table.intent = Intent(b"t" * 8, 1, 1, 1, MS, MS + 5000, MS, b"digest", b"primary", pending)
+    return Record(unlocked.body, table.encode())
+
+
+def set_with(element: str, at: int, base: bytes = b"") -> bytes:
+    """Return the body of the CRDT set `base` after a writer of its own has added `element` at `timestamp(at)`."""
+    return apply_op(base, CrdtOp(TAG_SET, ADD, (element,)), Origin(writer=at, since=at, timestamp=timestamp(at)))
+
+
+def without_elements(crdt_set: bytes) -> bytes:
+    """Return the body of a CRDT set after a later delete."""
+    return apply_op(crdt_set, DELETES[TAG_SET], Origin(writer=99, since=99, timestamp=timestamp(99)))
+
+
 def eventual(base: int, at: int, node: int = NODE) -> Version:
     """Return the version of an eventual write with timestamp `at`, based on `ballot(base)`, or on no record if 0."""
     return version_eventual(ballot(base) if base else NO_BALLOT, timestamp(at), node)
@@ -64,6 +86,12 @@ def key_state(
         overlay=overlay,
         settled=settled,
     )
+
+
+def holding(committed: Record, at: int = 3, proposed: Record = NO_RECORD) -> KeyState:
+    """Return a key state that has `committed` at `ballot(at)`, and has accepted `proposed`, if given, at the next."""
+    state = key_state(at + 1 if proposed.body else 0, at if committed.body else 0)
+    return state._replace(committed=committed, accepted=proposed)
 
 
 def promise(

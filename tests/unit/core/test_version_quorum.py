@@ -5,8 +5,10 @@ from __future__ import annotations
 from itertools import product
 
 import pytest
+from unit.core.builders import holding, key_state, locked, record
 from unit.core.test_read_quorum import THREE, digest, state
 
+from kvnode.core.paxos.register import make_digest
 from kvnode.core.quorum import Quorums, Voters
 from kvnode.core.version_quorum import VersionReplies, version_to_exceed
 
@@ -53,3 +55,14 @@ def test_a_malformed_reply_does_not_count(rest):
     with pytest.raises(ValueError, match="digest"):
         replies.on_digests(1, [digest(5), *rest])
     assert not replies.won
+
+
+@pytest.mark.parametrize("locked_at", [0, 1, 2])
+def test_an_intent_at_any_replica_makes_the_write_read_the_key_strongly(locked_at):
+    states = [key_state(committed=3), key_state(committed=2), key_state(committed=1)]
+    states[locked_at] = holding(locked(record(3), record(4).body))
+    replies = VersionReplies(THREE, 3, local=1)
+    replies.on_local(b"a", states[0], make_digest(states[0], b""))
+    for replica in (1, 2):
+        replies.on_digests(replica, [make_digest(states[replica], b"")])
+    assert version_to_exceed(replies.to_exceed[b"a"], states[0]) == (record(3).version, False)
