@@ -17,6 +17,7 @@ from support.fixed_schedules import (
     write,
 )
 from support.world import Call, World, name_of
+from unit.core.builders import ballot, record
 
 from kvnode.server import messages as m
 from kvnode.server.coordinator.eventual.read_fanout import LATE_REPLY_S
@@ -107,6 +108,35 @@ def test_a_read_fetches_a_value_only_if_the_coordinator_lacks_it(stale, fetches)
     fetched = watch(world, m.Read)
     assert finished(world, get(world)).value == b"new"
     assert len(fetched) == fetches
+
+
+def test_a_read_repairs_a_missed_strong_write() -> None:
+    world = World(3, is_repair_held=True)
+    catch(world, m.Accept, m.Commits, target=2)
+    put(world, b"new", 1)
+    settle(world)
+    assert repairs_of_a_read(world) == 1
+    assert read_local(world, 2) == b"new"
+
+
+def test_a_write_beside_a_settled_tombstone_is_repaired_without_that_tombstone() -> None:
+    """R38"""
+    world = World(3, is_repair_held=True)
+    catch(world, m.Entry, source=1)
+    write(world, b"new", 1)
+    world.hosts[1].node.registers.commit_settled(world.row_key("k"), ballot(3), record(3, b""), world.now_ms())
+    assert repairs_of_a_read(world) == 2
+    assert [read_local(world, at) for at in range(3)] == [b"new"] * 3
+
+
+def test_a_read_is_answered_although_the_link_to_a_stale_replica_has_closed_since_its_reply() -> None:
+    world = with_stale(0, 2)
+    with world.silenced(1):
+        call = world.get("k", 0, strong=False, r=3)
+        world.run()
+        world.cut(0, 2)
+    assert finished(world, call).value == b"new"
+    assert world.hosts[0].node.stats()["read_repairs"] == 1
 
 
 def test_an_unanswered_fetch_goes_to_another_replica() -> None:

@@ -61,6 +61,24 @@ def test_a_key_with_an_intent_is_not_answered(world, level):
     committed_transaction(world, level)
 
 
+def test_a_key_whose_intent_is_not_on_the_local_disk_yet_is_not_answered(world):
+    """The two other replicas are a quorum, so the transaction commits all the same."""
+    world.hold_disk(0)
+    world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent | m.Commits)
+    other = next(key for key in map(str, range(50)) if world.owners(key)[0] != world.owners("a")[0])
+    call = world.transact({other: b"new", "a": b"new"})
+    world.run(0.1)
+    assert call.kind is m.Committed
+    assert bodies(world, "a", EVENTUAL) == [None]
+
+
+def test_a_key_that_two_replicas_refute_does_not_end_the_wait_for_the_other_keys(world):
+    world.on_post = lambda source, target, message: target != 0 or isinstance(message, m.BatchReply)
+    world.put("a", b"new", 1)
+    world.run(0.1)
+    assert [body is None for body in bodies(world, "abc", (0, 3))] == [True, False, False]
+
+
 def test_a_strong_read_leaves_an_eventual_write_to_a_round(world):
     world.write("a", b"new")
     world.run(0.1)

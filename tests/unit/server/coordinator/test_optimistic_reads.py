@@ -16,11 +16,15 @@ from support.fixed_schedules import (
     watch,
     write,
 )
+from support.membership_changes import MembershipWorld, four
 from support.world import Call, World, name_of
 
+from kvclient.wire.values import body_expires_ms
 from kvnode.config import StoreConfig
+from kvnode.core import membership
 from kvnode.core.marks import mark_counts
 from kvnode.core.model.version import ballot_make
+from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
 from kvnode.server.coordinator.eventual.read_fanout import LATE_REPLY_S
 from scripts.harness.simulator.mutants.digests import any_digest_with_the_same_fields_confirms
@@ -29,10 +33,10 @@ STRONG, QUORUM = (1, 0), (0, 2)
 both_levels = pytest.mark.parametrize("level", [STRONG, QUORUM], ids=["strong", "quorum"])
 
 
-def get(world: World, level: tuple[int, int], flags: int = 0) -> Call:
-    """Read at node 0, on a connection that has another request in flight."""
+def get(world: World, level: tuple[int, int], flags: int = 0, *, at: int = 0, timeout_ms: int = 1000) -> Call:
+    """Read at node `at`, on a connection that has another request in flight."""
     call = Call(1, requests=1)
-    world.hosts[0].node.on_batch(call, [m.Get(1, name_of("k"), *level, 1000, flags)])
+    world.hosts[at].node.on_batch(call, [m.Get(1, name_of("k"), *level, timeout_ms, flags)])
     return call
 
 
@@ -97,6 +101,121 @@ def test_a_coordinator_that_is_behind_returns_the_newer_value(level) -> None:
     world = with_value()
     missed_put(world)
     assert finished(world, get(world, level), 0.5).value == b"new"
+
+
+@pytest.mark.parametrize("is_new_key", [False, True])
+def test_a_strong_read_includes_an_eventual_write_that_its_coordinator_has_missed(is_new_key) -> None:
+    world = World(3, is_repair_held=True) if is_new_key else with_value()
+    missed_eventual_put(world)
+    assert finished(world, get(world, STRONG), 0.5).value == b"new"
+
+
+def write_only_at_node_2(world: World) -> None:
+    catch(world, m.Entry, source=2)
+    write(world, b"new", 2)
+
+
+def test_a_strong_read_of_all_replicas_still_needs_all_after_it_has_fallen_back() -> None:
+    world = World(3, is_repair_held=True)
+    missed = catch(world, m.Accept, m.Commits, target=1)  # the digest of node 1 then differs
+    put(world, b"old", 0)
+    settle(world)
+    missed.stop()
+    write_only_at_node_2(world)
+    with world.silenced(2):
+        call = get(world, (1, 3))
+        world.run()
+    assert finished(world, call, 0.5).value == b"new"
+
+
+def test_a_quorum_read_at_a_stalled_disk_consults_every_responsive_replica() -> None:
+    """R186. The read comes from another node, because a client's read would be forwarded to a healthy replica."""
+    world = with_value()
+    write_only_at_node_2(world)
+    world.hold_disk(0)
+    world.put("other", b"waits for the disk", 1)
+    world.run(4.0)
+    call = Call(1, index=1)
+    with world.silenced(2):
+        world.hosts[0].node.on_batch(call, [m.Forward(1, m.Get(1, name_of("k"), *QUORUM, 1000, 0))])
+        world.run()
+    assert finished(world, call, 0.5).reply.answer.body.endswith(b"new")
+
+
+def test_a_strong_read_that_falls_back_keeps_its_deadline() -> None:
+    world = with_value()
+    missed_eventual_put(world)
+    catch(world, m.Promise, target=0)
+    call = get(world, STRONG, timeout_ms=2000)
+    world.run(1.5)
+    assert call.reply is None
+    assert finished(world, call, 1.0).kind is m.Failed
+
+
+@both_levels
+def test_a_change_of_the_ring_does_not_make_a_differing_digest_count(level) -> None:
+    world, a, b, c, d = four()
+    missed = catch(world, m.Accept, m.Commits, target=a)
+    put(world, b"new", b)
+    digests = catch(world, m.BatchReply, target=a)
+    call = get(world, level, at=a)
+    world.run()
+    missed.stop()
+    world.exchange(c, d, a, b, c, d)
+    digests.release()
+    assert finished(world, call, 0.5).value == b"new"
+
+
+def test_a_strong_read_in_a_joint_ring_needs_a_quorum_of_the_new_replicas() -> None:
+    """They may already have finished the change, and acknowledged a write without the only old replica."""
+    world = MembershipWorld(3, store=StoreConfig("default", replicas=1))
+    ring = world.membership.ring._replace(stores={"default": Quorums(3, 2, 2)})
+    world.adopt(membership.begin_change(world.membership, ring, {}), 0, 1, 2)
+    settle(world)
+    old, *new = world.owners("k")
+    with world.silenced(*new):
+        call = get(world, STRONG, at=old)
+        world.run()
+        assert call.reply is None
+
+
+@both_levels
+@pytest.mark.parametrize("garbled", [b"", b"\2short"])
+def test_a_malformed_digest_confirms_nothing(level, garbled) -> None:
+    world = with_value()
+    world.cut(0, 2)
+    digests = catch(world, m.BatchReply, source=1)
+    call = get(world, level)
+    world.run()
+    digests.messages[0][2].acks[0] = garbled
+    digests.release()
+    with pytest.raises(m.MessageError, match="digest"):
+        world.deliver(1, 0)
+    assert call.kind is not m.ItemReply
+
+
+@both_levels
+def test_node_0_confirms_the_read_of_another_coordinator(level) -> None:
+    world = with_value()
+    world.cut(1, 2)
+    assert finished(world, get(world, level, at=1), 0).value == b"old"
+
+
+@both_levels
+def test_a_value_is_not_returned_in_the_millisecond_of_its_expiry(level) -> None:
+    world = World(3)
+    put(world, b"brief", 0, ttl_ms=1000)
+    settle(world)
+    expires_ms = body_expires_ms(finished(world, get(world, level), 0).reply.body)
+    world.run((expires_ms - world.now_ms()) / 1000)
+    assert world.now_ms() == expires_ms
+    assert finished(world, get(world, level), 0).value is None
+
+
+@both_levels
+def test_an_explained_read_gets_its_explanation(level) -> None:
+    world = with_value()
+    assert finished(world, get(world, level, m.GET_EXPLAIN), 0).reply.explanation
 
 
 def a_quorum_read_follows_two_eventual_puts() -> None:
