@@ -53,6 +53,7 @@ from scripts.harness.simulator.compiled import ORACLE_IS_OPTIONAL
 from scripts.harness.simulator.explain import Line, explain, find_key
 from scripts.harness.simulator.marks import MarkTotals
 from scripts.harness.simulator.mutants.registry import BY_NAME, MUTANTS
+from scripts.harness.simulator.rare_states import describe_states
 from scripts.harness.simulator.run import Verdict
 from scripts.harness.simulator.scenario import Action, Scenario
 from scripts.harness.simulator.shrink import shrink
@@ -214,6 +215,8 @@ class Run:
         self.marks = MarkTotals()
         self.aimed: Counter[str] = Counter()
         self.transfer_cuts: Counter[str] = Counter()
+        self.states: Counter[str] = Counter()
+        self.seeds_by_state: Counter[str] = Counter()
         self.slowest: Outcome | None = None
 
     def execute(self, results: TextIO | None = None) -> int:
@@ -250,6 +253,8 @@ class Run:
         self.totals["purging"] += outcome.has_write_after_purge
         self.aimed.update(outcome.aimed)
         self.transfer_cuts.update(outcome.transfer_cuts)
+        self.states.update(outcome.states)
+        self.seeds_by_state.update(outcome.states.keys())
         self.batches.update(outcome.batches)
         self.write_results.update(outcome.write_results)
         self.marks.add(outcome.marks)
@@ -280,6 +285,8 @@ class Run:
             console.print(describe_cuts(self.transfer_cuts), soft_wrap=True)
             console.print(f"mixed levels: {describe_write_results(self.write_results)}", soft_wrap=True)
             console.print(COMPILED if is_compiled() else describe_batches(self.batches), soft_wrap=True)
+            if not is_compiled():
+                console.print(describe_states(self.states, self.seeds_by_state), soft_wrap=True)
             console.print(self.marks.describe(), soft_wrap=True)
             for check, count in Counter(each.problem.check for each in self.failures if each.problem).most_common():
                 console.print(f"  [red]{count:5d}[/] ", _text(check))

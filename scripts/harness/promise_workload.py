@@ -34,6 +34,7 @@ Call = Literal[
     "drop",
     "exists",
     "count",
+    "list",
     "incr existing",
     "update",
     "delete prefix",
@@ -46,6 +47,7 @@ _RECORDED_AS: Final = {
     "keep": "write",
     "drop": "delete",
     "count": "exists",
+    "list": "exists",
     "incr existing": "incr",
     "update": "write",
     "delete prefix": "delete",
@@ -60,6 +62,8 @@ WRITE_LEVELS: Final[tuple[Level, ...]] = (
     "default", "default", "default", "default", "once", "any", "two", "all", "quorum", "session", "strong", "strong",
 )  # fmt: skip
 READ_LEVELS: Final[tuple[Level, ...]] = ("default", "default", "default", "default", "quorum", "session", "strong")
+RENEWED_TTL_S: Final = 1.3
+"""The TTL in the pattern "renew". The purge first looks at a key after a second."""
 HANDED_OVER_MAX: Final = 64
 """The number of keys that wait for the pattern "take over". Beyond it, the oldest are forgotten."""
 
@@ -109,6 +113,19 @@ def _abandon(rng: random.Random) -> Sequence[Step]:
     return Step("put"), Step("delete"), hasty, Step("delete", pause_s=rng.choice((0.03, 2.2))), _GET
 
 
+def _renew(rng: random.Random) -> Sequence[Step]:
+    """Extend a TTL shortly before it ends, as the holder of a session does, and read the key after the old end."""
+    put = Step("put", rng.choice(("default", "default", "quorum", "strong")), RENEWED_TTL_S)
+    touch = Step("touch", ttl_s=_LONG_TTLS_S[0], pause_s=RENEWED_TTL_S - rng.uniform(0.13, 0.22))
+    return put, touch, Step("get", rng.choice(("quorum", "strong")), pause_s=rng.choice((0.0, 0.3, 0.7)))
+
+
+def _outlive(rng: random.Random) -> Sequence[Step]:
+    """List a key that has expired, before the purge first looks at it."""
+    ttl_s = rng.choice(SHORT_TTLS_S)
+    return Step("put", rng.choice(("default", "quorum")), ttl_s), Step("list", pause_s=ttl_s * rng.uniform(0.8, 1.5))
+
+
 PATTERNS: Final[dict[str, Pattern]] = {
     "read": lambda rng: [Step("get", rng.choice(READ_LEVELS))],
     "write and read": lambda rng: [_write(rng), _GET],
@@ -133,9 +150,11 @@ _LONG_TTLS_S: Final = tuple(days * 86_400.0 for days in (30, 60, 90, 120))
 _NAMED_PATTERNS: Final[dict[str, Pattern]] = {
     **PATTERNS,
     "everyday": lambda rng: [Step(rng.choice(_EVERYDAY), ttl_s=rng.choice((0.0, 0.1, *_LONG_TTLS_S)))],
+    "renew": _renew,
+    "outlive": _outlive,
 }
-"""Also the pattern that runs only on request."""
-_ON_NEW_KEYS: Final = ("undo", "abandon", "hand over")
+"""Also the patterns that run only on request."""
+_ON_NEW_KEYS: Final = ("undo", "abandon", "hand over", "renew", "outlive")
 
 
 class PromiseWorkload:
@@ -215,7 +234,7 @@ class PromiseWorkload:
         ttl_ms = KEEP_TTL if name in ("keep", "update") else round(step.ttl_s * 1000) if value or f == "touch" else 0
         etag = {"cas": held, "drop": held, "incr existing": ANY_ETAG}.get(name)
         # A listing reads a quorum without a round, and gives its client no version.
-        by, level = ("", "quorum") if name in ("count", "delete prefix") else (client, step.level)
+        by, level = ("", "quorum") if name in ("count", "list", "delete prefix") else (client, step.level)
         with self.log.calling(by, f, {key: value}, cast(Level, level), etag=etag, ttl_ms=ttl_ms, is_final=is_final) as (
             index,
         ):
@@ -237,8 +256,8 @@ class PromiseWorkload:
                 log.returned(index, item, expires_ns=None if item is None else round(expires_s * 1e9))
             case "exists":
                 log.ok(index, int(await kv.exists(key, timeout=timeout_s, **options)))
-            case "count":
-                log.ok(index, await kv.count(key, complete=True, timeout=timeout_s))
+            case "count" | "list":
+                log.ok(index, await _times_listed(kv, name, key, timeout_s))
             case "delete prefix":
                 try:
                     log.ok(index, result=await kv.delete_prefix(key, timeout=timeout_s, **options) > 0)
@@ -260,6 +279,13 @@ class PromiseWorkload:
                 log.ok(index, None if popped is None else popped.value, result=popped is not None)
             case _:
                 log.returned(index, await kv.put(key, call.value, ttl=ttl, timeout=timeout_s, **options))
+
+
+async def _times_listed(kv: Kv, name: Call, key: str, timeout_s: float) -> int:
+    """Return how often a count, or a scan without values, finds `key`."""
+    if name == "count":
+        return await kv.count(key, complete=True, timeout=timeout_s)
+    return [item.key async for item in kv.scan(key, values=False, complete=True, timeout=timeout_s)].count(key)
 
 
 def count_write_results(operations: Sequence[Operation]) -> Counter[str]:

@@ -10,6 +10,7 @@ from support.declared_marks import declared_marks
 
 from scripts.harness.simulator.campaign import run_seed
 from scripts.harness.simulator.marks import product_marks
+from scripts.harness.simulator.rare_states import STATES
 from scripts.harness.simulator.run import run
 from scripts.harness.simulator.swarm import STEADY, Bias, draw
 
@@ -52,6 +53,13 @@ def test_every_mark_is_reached_by_a_seed_or_by_a_fixed_schedule(passing_outcomes
     reached = {name for outcome in outcomes for name in outcome.marks} | declared_marks().keys()
     missed = [f"{name} ({mark.place})" for name, mark in product_marks().items() if name not in reached]
     assert not missed, f"no seed reaches {', '.join(missed)}; add a test with the marker `reaches` for each"
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+def test_the_seeds_reach_every_rare_state(passing_outcomes) -> None:
+    reached = {name for outcome in passing_outcomes(range(CHUNKS * CHUNK)) for name in outcome.states}
+    assert reached == set(STATES), "change the calls and faults of scripts/harness/simulator/rare_states.py"
 
 
 @pytest.mark.slow

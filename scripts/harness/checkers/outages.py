@@ -64,7 +64,7 @@ class Conditions:
     held_s: Callable[[Operation], float] = lambda write: inf
     """Returns since when a reachable, current replica has held a write with healthy links, if the harness knows."""
     no_quorum_s: Sequence[tuple[float, float]] = ()
-    """The periods in which a node told its clients that it had no quorum, as far as the harness has seen them."""
+    """The periods in which a node's links were so slow that it could take itself for cut off, if the harness knows."""
 
     @property
     def rules(self) -> tuple[ExtraRule, ...]:

@@ -50,6 +50,8 @@ class Outcome:
     """Whether clients were still writing when a tombstone was purged."""
     transfer_cuts: dict[str, int] = field(default_factory=dict)
     """The counts of `transfer_check`."""
+    states: dict[str, int] = field(default_factory=dict)
+    """How often the run reached each of the `rare_states`."""
 
     @property
     def is_mutant_caught(self) -> bool:
@@ -111,6 +113,7 @@ def run_seed(seed: int, mutant: str = "") -> Outcome:
         aimed=verdict.aimed,
         has_write_after_purge=verdict.has_write_after_purge,
         transfer_cuts=verdict.transfer_cuts,
+        states=verdict.states,
     )
 
 

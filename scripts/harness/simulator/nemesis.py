@@ -38,6 +38,8 @@ class Nemesis:
         """The loop time at which each killed client died."""
         self.on_new_disk: Callable[[SimHost], None] = lambda host: None
         """Called with a host before the first process starts on its disk."""
+        self.on_wires_changed: Callable[[], None] = lambda: None
+        """Called after each change of the links' delays and faults."""
         self._active: list[Fault] = []
         self._cuts: dict[Fault, Fault] = {}
         """The partition that each triggered "last copy" fault has created."""
@@ -233,6 +235,7 @@ class Nemesis:
                 wire.is_refused = pair in state.refused
                 wire.piece_bytes_max = PIECE_BYTES_MAX if pair in state.dripping else 0
                 wire.is_blocked = pair in state.blocked
+        self.on_wires_changed()
 
     def _set_disk(self, node: int, host: SimHost) -> None:
         state, disk = self._state, host.disk

@@ -14,19 +14,19 @@ from math import inf
 from typing import Final, NamedTuple
 
 from kvclient import Kv
-from kvclient.wire.status import NO_QUORUM
 from kvclient.wire.values import body_content, content_payload
 from kvnode.core.model.record import KeyState, entry_body
 from kvnode.testing.checker.operation import Operation, Value
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S
-from kvnode.testing.simulation.world import SimHost, SimWorld
+from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.checkers.outages import Conditions, Kind, Outage
 from scripts.harness.promise_workload import PATTERNS, PREFIX, PromiseWorkload, patterns
 from scripts.harness.simulator.evictions import Evictions
 from scripts.harness.simulator.faults import ALL_GROUPS, PERMANENT, clocks_are_correct
 from scripts.harness.simulator.long_faults import LONG, LongFault
 from scripts.harness.simulator.scenario import Action, Cluster, Fault, Scenario
+from scripts.harness.simulator.slow_links import SlowLinks
 from scripts.harness.simulator.violation import fail_check
 
 ONSET_MS: Final = 700.0
@@ -129,27 +129,7 @@ class PromiseCheck:
         self._sizes: dict[bytes, dict[int, int]] = {}
         """In a store that evicts, the size of each key on each replica's disk."""
         self._full_s: list[tuple[float, float]] = []
-        self._no_quorum_s: list[tuple[float, float]] = []
-
-    def attach(self, host: SimHost) -> None:
-        """Record when the node that has just started on `host` reports no quorum, if a fault is aimed at it."""
-        if not host.is_up or not any(host.index in fault.nodes for fault in self._scenario.faults):
-            return
-        monitor = host.node.health
-        announce = monitor._announce
-        since_s = inf
-
-        def on_announce(before: str) -> None:
-            nonlocal since_s
-            now_s = self._world.loop.time()
-            if monitor._health.degraded == NO_QUORUM:
-                since_s = min(since_s, now_s)
-            elif before == NO_QUORUM:
-                self._no_quorum_s.append((since_s, now_s))
-                since_s = inf
-            announce(before)
-
-        monitor._announce = on_announce  # type: ignore[method-assign]
+        self.slow_links = SlowLinks(world)
 
     async def run_through_outage(self, kv: Kv, client: str) -> None:
         """Run patterns until a while after the scenario's outage.
@@ -225,7 +205,7 @@ class PromiseCheck:
             scenario.cluster.replicas,
             spread_s=0.5 if scenario.cluster.limits else 0.1,  # some limits delay commits
             arrived_s=self._stored_s | (self.workload.deadlines_s if clocks_are_correct(scenario) else {}),
-            no_quorum_s=self._no_quorum_s,
+            no_quorum_s=self.slow_links.periods_s,
         )
         return conditions if self._long is None else replace(conditions, held_s=self._long.held_s)
 

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from math import inf
 from pathlib import Path
@@ -45,6 +45,7 @@ from scripts.harness.simulator.lock_check import QueueChecker, is_queue_workload
 from scripts.harness.simulator.membership import END_S, Operator
 from scripts.harness.simulator.nemesis import Nemesis, client_name
 from scripts.harness.simulator.oracle import Oracle
+from scripts.harness.simulator.page_check import checked_pages
 from scripts.harness.simulator.quiescence import POLL_S, QuiescenceCheck
 from scripts.harness.simulator.restored import RestoredStart
 from scripts.harness.simulator.scenario import Action, Cluster, Scenario
@@ -98,6 +99,8 @@ class Verdict:
     """Whether clients were still writing when a tombstone was purged."""
     transfer_cuts: dict[str, int] = field(default_factory=dict)
     """The counts of `transfer_check`."""
+    states: dict[str, int] = field(default_factory=dict)
+    """How often the run reached each of the `rare_states`."""
 
     def count(self, status: str) -> int:
         """Return the number of operations that ended with `status`: "ok", "fail" or "info"."""
@@ -132,6 +135,7 @@ def run(scenario: Scenario, on_event: OnEvent | None = None) -> Verdict:
         aimed=dict(trial.context.aimed.hits),
         has_write_after_purge=trial.has_write_after_purge(),
         transfer_cuts=dict(trial.context.transfers.cuts),
+        states=dict(trial.states),
     )
     trial.world.close()
     return verdict
@@ -215,9 +219,11 @@ class Trial:
         self.settings = SettingsOperator(self.world, scenario)
         self.oracle.on_last_copy = self.nemesis.on_last_copy
         self.context.aimed.isolate = self.nemesis.isolate
+        self.nemesis.on_wires_changed = self.context.promises.slow_links.on_wires_changed
         self._first_purge_s = inf
         self.unjudged = 0
         self.batches: Counter[str] = Counter()
+        self.states: Counter[str] = Counter()
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def _on_durable(self, replica: int, key: bytes, key_state: KeyState) -> None:
@@ -237,10 +243,9 @@ class Trial:
         """
         if not has_oracle():
             return
-        witness(host, self.oracle)
+        witness(host, self.oracle, self.states)
         count_batches(host, self.batches)
         self.context.aimed.attach(host)
-        self.context.promises.attach(host)
         self.context.transfers.attach(host)
         if host.is_up and not self.scenario.cluster.compares and not self.nemesis.is_over:
             disable_anti_entropy(host)
@@ -255,6 +260,7 @@ class Trial:
             small_pages(),
             small_batches(self.scenario),
             busy_nodes(cluster.start_ms),
+            checked_pages(self.states) if has_oracle() else nullcontext(),
         ):
             self.world.run(self._main())
         self.context.backups.check(clocks_are_correct=clocks_are_correct(self.scenario))

@@ -1,22 +1,24 @@
-"""Checks each digest and header that a replica uses in place of a row against that row (R251, R252).
+"""Checks what a replica sends in place of a row against that row: digests, headers and short promises.
 
-The checks read the simulated disk directly, so they change neither the caches nor the schedule.
+A digest is checked wherever it comes from: the digest cache, a register, or a row that was just loaded (R251). A header
+is checked whenever a scan may use it (R252).
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
-from kvclient.wire.values import NO_BALLOT, body_without_payload
+from kvclient.wire.values import NO_BALLOT, Ballot, body_without_payload
 from kvnode.core.model.dedup import has_write_intent
-from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
+from kvnode.core.model.record import KeyState, entry_version
 from kvnode.core.model.row_key import name_of, prefix_of
-from kvnode.core.paxos.register import make_digest, visible_body
-from kvnode.server.replica.cached_register import CachedRegister
+from kvnode.core.paxos.register import Digest
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.storage import row_codec
-from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.memory import MemoryDisk
+from scripts.harness.simulator.rare_states import ARRIVING_ROW, DELTA, UNCACHED_DELTA
+from scripts.harness.simulator.replica_state import ReplicaState, shown_body
 from scripts.harness.simulator.violation import fail_check
 
 
@@ -25,20 +27,32 @@ class ShortcutCheck:
 
     def __init__(self, registers: Registers, disk: MemoryDisk) -> None:
         self._registers = registers
-        self._disk = disk
+        self._replica = ReplicaState(registers, disk)
 
-    def attach(self) -> None:
-        """Check every use from now on. Scans are rare, so a read of a key's digest checks its header too."""
-        registers = self._registers
-        digest_for_peer = registers.digest_for_peer
+    def attach(self, reached: Counter[str]) -> None:
+        """Check every use from now on, and count the rare states in `reached`.
+
+        Scans are rare, so a peer's read of a key's digest checks its header too.
+        """
+        registers, replica = self._registers, self._replica
+        digest_for_peer, own_digest = registers.digest_for_peer, registers.digest
         keys_by_name = registers.scans.keys_by_name
 
-        def on_digest(key: bytes) -> bytes:
+        def on_digest_for_peer(key: bytes) -> bytes:
             self.check_header_of(key)
-            is_cached = key in registers._digests._digests
+            if replica.is_arriving(key):
+                reached[ARRIVING_ROW] += 1
+            if key in registers.deltas.held:
+                reached[DELTA if replica.register(key) else UNCACHED_DELTA] += 1
+            # The state is taken first, because a load that is wrong would leave a register that is just as wrong.
+            state = replica.durable(key)
             digest = digest_for_peer(key)
-            if is_cached:
-                self.check_digest(key, digest)
+            self._compare(key, digest, state)
+            return digest
+
+        def on_own_digest(register: Any) -> bytes:
+            digest = own_digest(register)
+            compare_digest(register.key, digest, register.durable, register.floor)
             return digest
 
         def on_listing(start: bytes, end: bytes, reverse: bool, count: int, headers: Any = None) -> Any:
@@ -46,14 +60,19 @@ class ShortcutCheck:
             self._check_headers(headers or {})
             return found
 
-        registers.digest_for_peer = on_digest  # type: ignore[method-assign]
+        registers.digest_for_peer = on_digest_for_peer  # type: ignore[method-assign]
+        registers.digest = on_own_digest  # type: ignore[method-assign]
         registers.scans.keys_by_name = on_listing  # type: ignore[method-assign]
 
     def check_digest(self, key: bytes, digest: bytes) -> None:
-        """Check a digest against the key's row and the current purge floor."""
-        state = self._durable(key)
-        if state is not None and digest != make_digest(state, self._registers.floors.get(prefix_of(key), NO_BALLOT)):
-            fail_check("digest is outdated", row_codec.describe(key))
+        """Check a digest against the key's row and its purge floor."""
+        self._compare(key, digest, self._replica.durable(key))
+
+    def _compare(self, key: bytes, digest: bytes, state: KeyState | None) -> None:
+        register = self._replica.register(key)
+        floor = self._registers.floors.get(prefix_of(key), NO_BALLOT) if register is None else register.floor
+        if state is not None:
+            compare_digest(key, digest, state, floor)
 
     def check_header_of(self, key: bytes) -> None:
         """Check the header that a scan would now use for `key`, if there is one."""
@@ -62,21 +81,41 @@ class ShortcutCheck:
         self._check_headers(headers)
 
     def _check_headers(self, headers: dict[bytes, bytes]) -> None:
-        scans = self._registers.scans
         for key, header in headers.items():
-            if scans.is_as_stored(key) and (state := self._durable(key)) is not None:
-                is_undecided = state.accepted_ballot or has_write_intent(state) or scans.needs_recovery(key, state)
-                if is_undecided or header != body_without_payload(visible_body(state)):
+            if self._registers.scans.is_as_stored(key) and (state := self._replica.durable(key)) is not None:
+                register = self._replica.register(key)
+                is_undecided = (
+                    state.accepted_ballot or has_write_intent(state) or (register and register.needs_recovery)
+                )
+                if is_undecided or header != body_without_payload(shown_body(state)):
                     fail_check("header is outdated", row_codec.describe(key))
 
-    def _durable(self, key: bytes) -> KeyState | None:
-        """Return the state that the node may show, or None if the row is damaged."""
-        registers = self._registers
-        register: CachedRegister | None = registers._cache.get(key) or registers._arriving.get(key)
-        if register is not None:
-            return register.durable
-        row = self._disk.rows.get(key)
-        try:
-            return registers.deltas.apply(key, EMPTY_KEY_STATE if row is None else row_codec.decode(key, row))
-        except DamagedRow:
-            return None
+    def may_shorten_promise(self, key: bytes, known: Ballot) -> bool:
+        """Return whether a full promise would now show nothing but the record that was committed at `known` (R97)."""
+        register = self._replica.register(key)
+        states = [self._replica.durable(key)] if register is None else [register.durable, register.latest]
+        return all(
+            (state.committed_ballot, state.accepted_ballot, state.overlay, state.settled) == (known, b"", b"", False)
+            for state in states
+            if state is not None
+        )
+
+
+def compare_digest(key: bytes, encoded: bytes, state: KeyState, floor: Ballot) -> None:
+    """Check each field of the digest `encoded` against the state and the floor of `key`. Raises Violation."""
+    digest = Digest(encoded)
+    fields = {
+        "proposal": (
+            (digest.accepted_ballot, digest.accepted_version),
+            (state.accepted_ballot, state.accepted.version),
+        ),
+        "committed ballot": (digest.committed_ballot, state.committed_ballot),
+        "committed version": (digest.committed_version, state.committed.version),
+        "eventual write": (digest.overlay_version, entry_version(state.overlay)),
+        "flags of the eventual write": (digest.overlay_flags, state.overlay[0] if state.overlay else 0),
+        "settled flag": (digest.is_settled, state.settled and bool(state.committed_ballot)),
+        "intent": (digest.is_locked, has_write_intent(state)),
+        "floor": (digest.floor, NO_BALLOT if state.accepted_ballot or state.committed_ballot else floor),
+    }
+    if wrong := [name for name, (sent, held) in fields.items() if sent != held]:
+        fail_check("digest is outdated", f"{row_codec.describe(key)}: {', '.join(wrong)}")

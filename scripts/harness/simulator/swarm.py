@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from scripts.harness.simulator import aimed, budget_check, faults, long_faults, promise_check, sick_node
+from scripts.harness.simulator import aimed, budget_check, faults, long_faults, promise_check, rare_states, sick_node
 from scripts.harness.simulator.backup_check import with_backups
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.faults import CLOCK_FAULTS, PERMANENT
@@ -149,6 +149,10 @@ class Bias:
     """Fraction of all scenarios that start from a backup (`restored`)."""
     cut_transfers_fraction: float = 0.0
     """Fraction of the scenarios with membership changes whose transfers meet power cuts (`transfer_check`)."""
+    renewal_fraction: float = 0.0
+    """Fraction of the scenarios with expiry in which a node misses renewals (`rare_states`)."""
+    return_fraction: float = 0.0
+    """Fraction of the scenarios in which a node returns to keys that it has missed (`rare_states`)."""
 
 
 NO_BIAS: Final = Bias()
@@ -159,12 +163,20 @@ ORDINARY: Final = Bias(
     tagged_fraction=0.25,
     restored_fraction=0.1,
     cut_transfers_fraction=0.4,
+    renewal_fraction=0.8,
+    return_fraction=0.3,
 )
 """The bias of a campaign without a mutant."""
 
 
 def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     """Generate the scenario for `seed`, subject to `bias`."""
+    if bias.renewal_fraction:
+        scenario, rng = draw(seed, replace(bias, renewal_fraction=0.0)), random.Random(f"renewals {seed}")
+        return rare_states.with_renewals(rng, scenario) if rng.random() < bias.renewal_fraction else scenario
+    if bias.return_fraction:
+        scenario, rng = draw(seed, replace(bias, return_fraction=0.0)), random.Random(f"returns {seed}")
+        return rare_states.with_return(rng, scenario) if rng.random() < bias.return_fraction else scenario
     if bias.restored_fraction:
         scenario, rng = draw(seed, replace(bias, restored_fraction=0.0)), random.Random(f"restore {seed}")
         return with_restore(rng, scenario) if rng.random() < bias.restored_fraction else scenario

@@ -6,6 +6,7 @@ proposals of each round, and the versions returned to eventual reads (R65). Ever
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -22,9 +23,13 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.batching import item_number
 from kvnode.server.cluster.view import RING_PREFIX, ring_key
 from kvnode.server.replica.tombstones import parse_ack
+from kvnode.server.storage import row_codec
 from kvnode.testing.simulation.world import SimHost, SimWorld
+from scripts.harness.simulator.optimistic_check import check_optimistic_reads
 from scripts.harness.simulator.oracle import AcceptQuorums, Oracle
+from scripts.harness.simulator.rare_states import MISSED_RENEWAL, has_missed_renewal
 from scripts.harness.simulator.shortcut_check import ShortcutCheck
+from scripts.harness.simulator.violation import fail_check
 
 
 class WitnessedLink:
@@ -73,8 +78,8 @@ def witness_acknowledgements(host: SimHost, oracle: Oracle) -> None:
     replication._acknowledge = on_acknowledged  # type: ignore[method-assign]
 
 
-def witness(host: SimHost, oracle: Oracle) -> None:
-    """Attach the oracle to the node process that has just started on `host`."""
+def witness(host: SimHost, oracle: Oracle, reached: Counter[str] | None = None) -> None:
+    """Attach the oracle to the node process that has just started on `host`. `reached` counts the rare states."""
     if not host.is_up:
         return
     table, replica = host.node._table, host.replica
@@ -123,8 +128,29 @@ def witness(host: SimHost, oracle: Oracle) -> None:
     _observe_rings(host, oracle)
     _observe_entries(host, oracle)
     _observe_votes(host, oracle)
-    ShortcutCheck(registers, host.disk).attach()
+    _observe_shortcuts(host, Counter() if reached is None else reached)
     table[m.PurgeBatch] = on_purge
+
+
+def _observe_shortcuts(host: SimHost, reached: Counter[str]) -> None:
+    table, check = host.node._table, ShortcutCheck(host.node.registers, host.disk)
+    prepare = table[m.PrepareBatch]
+
+    def on_prepares(link: Any, batch: m.PrepareBatch) -> None:
+        may_be_short = [check.may_shorten_promise(key, known) for key, _, known in batch.items]
+        if link.index == host.node.view.local:
+            reached.update([MISSED_RENEWAL for key, _, _ in batch.items if has_missed_renewal(host, key)])
+
+        def on_acks(reply: m.BatchReply) -> None:
+            for item, is_allowed, ack in zip(batch.items, may_be_short, reply.acks, strict=True):
+                if ack is not None and not is_allowed:
+                    fail_check("short promise hides a part of the row", row_codec.describe(item[0]))
+
+        prepare(WitnessedLink(link, m.BatchReply, on_acks), batch)
+
+    check.attach(reached)
+    check_optimistic_reads(host.node, reached)
+    table[m.PrepareBatch] = on_prepares
 
 
 class _WitnessedBatch:

@@ -34,6 +34,7 @@ from scripts.harness.simulator.lock_check import LockChecker
 from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.prefix_watchers import PrefixWatcher
 from scripts.harness.simulator.promise_check import PromiseCheck
+from scripts.harness.simulator.rare_states import renew_beside_a_cut, wait_for_arrival
 from scripts.harness.simulator.scenario import Action, Scenario
 from scripts.harness.simulator.sick_node import run_canary
 from scripts.harness.simulator.transfer_check import TransferCheck
@@ -196,7 +197,7 @@ class Worker:
             await _CALLS[act.f](self, act, act.keys[0])
         if act.f == "lock":
             return  # holding and releasing a lock has no time limit while the holder is alive
-        if act.f in ("promise", "outage", "aimed", "budgets"):
+        if act.f in ("promise", "expire", "outage", "aimed", "budgets"):
             return  # they consist of several calls
         if act.option == "delete prefix":
             return  # its timeout applies to each page
@@ -412,6 +413,20 @@ class Worker:
         """Run one pattern of the workload that mixes levels, TTLs and deletes."""
         await self._context.promises.workload.operate(self._kv, self._name, act.option, act.timeout_ms / 1000)
 
+    async def expire(self, act: Action, key: str) -> None:
+        """List two keys that have expired. Renew others through a new connection, which a fault steers to one node."""
+        context, timeout_s = self._context, act.timeout_ms / 1000
+        workload, steered = context.promises.workload, await self._connect()
+        await asyncio.gather(
+            renew_beside_a_cut(context.world, workload, steered, self._name, timeout_s, context.aimed.isolate),
+            *(workload.operate(self._kv, self._name, "outlive", timeout_s) for _ in range(2)),
+        )
+        await steered.close()
+
+    async def await_arrival(self, act: Action, key: str) -> None:
+        """Wait until a node that has returned is storing a key that it missed."""
+        await wait_for_arrival(self._context.world, act.timeout_ms / 1000)
+
     async def outage(self, act: Action, key: str) -> None:
         """Run that workload before, during and after the scenario's outage."""
         await self._context.promises.run_through_outage(self._kv, self._name)
@@ -605,6 +620,8 @@ _CALLS: Final[dict[str, Callable[[Worker, Action, str], Awaitable[None]]]] = {
     "sum": Worker.sum,
     "join": Worker.join,
     "promise": Worker.promise,
+    "expire": Worker.expire,
+    "await arrival": Worker.await_arrival,
     "outage": Worker.outage,
     "aimed": Worker.aimed,
     "budgets": Worker.budgets,

@@ -8,7 +8,7 @@ from kvclient.wire.values import NO_BALLOT, NO_BASE_BALLOT, body_times
 from kvnode.core import read_quorum
 from kvnode.core.model import dedup, operation
 from kvnode.core.model.hlc import timestamp_from_ms
-from kvnode.core.model.record import EMPTY_KEY_STATE, NO_RECORD
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_RECORD, entry_body, expiry_ms
 from kvnode.core.model.version import ballot_greatest_at, version_is_absent
 from kvnode.core.paxos import change, proposer, register
 from kvnode.core.paxos.proposer import Round
@@ -29,6 +29,20 @@ from scripts.harness.simulator.patching import Patcher
 
 def waiting_records_are_not_read_again(patch: Patcher) -> None:
     patch.setattr(responder, "_REREAD_AFTER_S", float("inf"))
+
+
+def expiry_skips_its_prepare(patch: Patcher) -> None:
+    """Take the primary's own copy of an expired value for every replica's promise, and so miss a renewal."""
+    on_promise = Round.on_promise
+
+    def mutated(round_: Round, replica: int, promise: proposer.ReplicaState, now_ms: int) -> proposer.Next:
+        body = entry_body(promise.overlay) or promise.committed.body
+        is_expiry = round_.operations[0].identity == operation.RESOLVE and 0 < expiry_ms(body) <= now_ms
+        members = round_.voters.members
+        voters = [index for index in range(members.bit_length()) if members >> index & 1] if is_expiry else [replica]
+        return max(on_promise(round_, voter, promise, now_ms) for voter in voters)
+
+    patch.setattr(Round, "on_promise", mutated)
 
 
 def floor_ignores_promises(patch: Patcher) -> None:

@@ -288,6 +288,8 @@ HOUSEKEEPING: Final = Bias(
     patterns=("refill", "slide", "write and read"), faults=(), is_steered=True, operations=100, horizon_ms=300.0
 )
 """Values expire and are touched while other writes of the key are on their way."""
+RENEWALS: Final = Bias(key_kinds=("ttl",), operations=8, faults=(), horizon_ms=30.0, renewal_fraction=1.0)
+"""A key's primary misses a renewal just before the expiry."""
 CUT_OFF: Final = Bias(outages=("cut off",))
 SLOW_PEER: Final = Bias(outages=("slow links",))
 RETURNS: Final = Bias(outages=("cut off", "frozen"))
@@ -644,6 +646,7 @@ MUTANTS: Final = (
     Mutant(calls.pop_deletes_unconditionally, "R106", "a value is popped twice or lost", 100, EVERYDAY),
     Mutant(calls.complete_count_reads_one_replica, "R107", STALE, 200, EVERYDAY),
     Mutant(lost_writes.housekeeping_takes_the_rounds_ballot, "R109", LOST, 60, HOUSEKEEPING),
+    Mutant(purge.expiry_skips_its_prepare, "R15, R63", LOST, 20, RENEWALS),
     Mutant(lost_writes.delete_of_absent_key_writes_nothing, "R110", RESURRECTED, 30, CUT_OFF),
     Mutant(lost_writes.client_forgets_where_its_write_is, "R111", "a call misses its client's write", 90, SLOW_PEER),
     Mutant(lost_writes.client_accepts_an_outdated_read, "R112", "a client's read goes back", 30, CUT_OFF),
