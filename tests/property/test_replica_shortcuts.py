@@ -20,6 +20,7 @@ from kvclient.wire.values import NO_BALLOT, NO_VERSION, TOMBSTONE, Ballot, Versi
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_make
+from kvnode.core.model.row_key import partition_of
 from kvnode.core.model.version import ballot_make, version_base_ballot, version_eventual, version_strong
 from kvnode.core.paxos.register import Digest, Register, Verdict
 from kvnode.server import messages as m
@@ -228,11 +229,11 @@ class Replica:
     def count_page(self) -> None:
         scan = self._scan(m.SCAN_COUNT, 1)
         scan.after = ""
-        keys = [key for key in self.plain if int.from_bytes(key[:2]) in scan.partitions]
+        keys = [key for key in self.plain if partition_of(key) in scan.partitions]
         bodies = {key: shown_body(self.state.durable(key)) for key in keys}
         live = {key for key, body in bodies.items() if not body_is_absent(body) and not has_expired(body, self._now_ms)}
         reading = LiveRows(self.registers)
-        counted = count_keys(self.registers, reading, scan, self._now_ms, False, [])[0]
+        counted = count_keys(self.registers, reading, scan, self._now_ms, False, []).keys
         reading.finish()
         assert sum(not self.state.may_be_unlisted(key) for key in live) <= counted <= len(live)
 

@@ -19,6 +19,7 @@ from kvnode.core.merkle import FRAMING_BYTES
 from kvnode.core.model.crdt import dated, is_crdt
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import KeyState, entry_body
+from kvnode.core.model.row_key import name_of, partition_of
 from kvnode.server import messages as m
 from kvnode.server.coordinator import scan as scan_module
 from kvnode.server.coordinator.page import PageReader
@@ -95,7 +96,7 @@ def _keys_in_range(replica: ReplicaState, scan: m.Scan, last: str | None) -> lis
     store, is_reverse = f"{scan.store}\0".encode(), bool(scan.options & m.SCAN_REVERSE)
     found = []
     for key in replica.row_keys():
-        if key.startswith(store, 2) and int.from_bytes(key[:2]) in scan.partitions:
+        if name_of(key).startswith(store) and partition_of(key) in scan.partitions:
             name = key[2 + len(store) :].decode()
             is_selected = name.startswith(scan.prefix) and name > scan.after and (not scan.before or name < scan.before)
             if is_selected and (last is None or (name >= last if is_reverse else name <= last)):
@@ -112,7 +113,7 @@ def _listed_body(key: bytes, state: KeyState, scan: m.Scan, now_ms: int) -> byte
         body = (len(key) + len(body) - FRAMING_BYTES).to_bytes(4)
     elif scan.options & m.SCAN_HEADERS:
         body = body[: BODY_HEADER_BYTES + 1]
-    elif int.from_bytes(key[:2]) in from_bitmap(scan.confirming) and not is_crdt(body):
+    elif partition_of(key) in from_bitmap(scan.confirming) and not is_crdt(body):
         body = body[:BODY_HEADER_BYTES]
     else:
         body = dated(body)
