@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 import pytest
-from support.scripted_cluster import HOLD, Node, make_cluster, served, set_hedging
+from support.scripted_cluster import DROP, HOLD, Node, make_cluster, served, set_hedging
 
 import kvclient
 import kvclient.sync
@@ -57,6 +57,8 @@ class Fault(Enum):
     """The node runs the request, and never replies."""
     CRASH = auto()
     """The node runs the request, and closes all its connections."""
+    RESET = auto()
+    """The node runs the request, and closes only the connection on which it came."""
     OVERLOADED = auto()
     NO_QUORUM = auto()
     IN_DOUBT = auto()
@@ -64,6 +66,9 @@ class Fault(Enum):
     ASKS_FOR_STRONG = auto()
     OVERTAKEN = auto()
     """The reply is slow, and offers a newer version if the request is a write with a version (R224)."""
+
+
+CLOSING = frozenset({Fault.CRASH, Fault.RESET})
 
 
 class Step(NamedTuple):
@@ -92,10 +97,11 @@ def draw_step(draw: random.Random, *, is_last: bool) -> Step:
         ("incr", (key,), {}),
         ("touch", (key, 60), {}),
     ]
-    if is_last:  # after a crash, the time of the reconnection would decide the routes of further calls
-        unrepeatable = ("put", (key, 1), {"exactly_once": False})
-        return Step(*draw.choice([unrepeatable, draw.choice(calls)]), [Fault.CRASH])
-    faults = [fault for fault in Fault if fault is not Fault.CRASH]
+    if is_last:  # once a connection has closed, the time of the reconnection would decide the routes of further calls
+        # Only on the loop does a reset close the main connection, so a call that retries could take another route.
+        unrepeatable = Step("put", (key, 1), {"exactly_once": False}, [Fault.RESET])
+        return draw.choice([unrepeatable, Step(*draw.choice(calls), [Fault.CRASH])])
+    faults = [fault for fault in Fault if fault not in CLOSING]
     first = draw.choice([Fault.NONE, draw.choice(faults)])
     return Step(*draw.choice(calls), [first, draw.choice([Fault.NONE, Fault.OVERTAKEN, *draw.choices(faults, k=2)])])
 
@@ -190,8 +196,8 @@ class Run:
             if isinstance(result, kvclient.Item):
                 result = result.key, result.value, result.etag, result.expires_at
         except kvclient.KvError as error:
-            # After a crash, the text depends on which of the node's connections the client first finds closed.
-            text = "" if Fault.CRASH in step.faults else str(error)
+            # The text names the node as unreachable only once the client has found its main connection closed.
+            text = "" if CLOSING.intersection(step.faults) else str(error)
             result = type(error), error.outcome, error.retryable, text
         self.observations.append({"result": result, "requests": self._requests, **self._thread.call(self._state)})
 
@@ -217,6 +223,8 @@ class Run:
             peer.send(reply)
         fault = self._faults.popleft() if self._faults else Fault.NONE
         reply = self._reply(node, request, fault)
+        if fault is Fault.RESET:
+            return DROP
         if fault is Fault.CRASH:
             self._crash = self.cluster.loop.create_task(node.stop())
             return HOLD
