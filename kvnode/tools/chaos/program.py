@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from math import inf
 from typing import Final
 
@@ -36,13 +37,17 @@ class Program:
         """Start the command."""
         alive_out, self._alive = os.pipe()
         signals_out, self._signals = os.pipe()
-        for descriptor in (alive_out, signals_out):
+        self._doubt, doubt_in = os.pipe()
+        os.set_blocking(self._doubt, False)
+        self.is_result_unknown = False
+        """Whether `stop` had to kill the command, or a process that may have failed was left without its launcher."""
+        for descriptor in (alive_out, signals_out, doubt_in):
             os.set_inheritable(descriptor, True)
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, watchdog.BLOCKED)
         try:
             recordings = list(filter(None, environment.get(recording.VARIABLE, "").split(os.pathsep)))
             job = watchdog.Job(alive_out, signals_out, deadline_s=inf, warning_s=0, signal_mask=sorted(mask))
-            arguments = [json.dumps(job), json.dumps(recordings), *command]
+            arguments = [json.dumps(job), json.dumps(recordings), str(doubt_in), *command]
             line = [sys.executable, "-I", "-S", program_watchdog.__file__, *arguments]
             self._watchdog = subprocess.Popen(
                 line, env=environment, close_fds=False, umask=umask, stdin=stdin, stdout=stdout, stderr=stderr
@@ -51,6 +56,7 @@ class Program:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             os.close(alive_out)
             os.close(signals_out)
+            os.close(doubt_in)
 
     def exit_code(self) -> int | None:
         """Return the command's exit code, or None while it runs."""
@@ -65,4 +71,7 @@ class Program:
         os.close(self._alive)
         code = self._watchdog.wait()
         os.close(self._signals)
+        with suppress(BlockingIOError):
+            self.is_result_unknown = bool(os.read(self._doubt, 1))
+        os.close(self._doubt)
         return None if code in program_watchdog.STOPPED else code

@@ -25,8 +25,6 @@ TERMINATED: Final = 128 + signal.SIGTERM
 """The exit code for a program that was stopped, unless it has chosen its own."""
 STOPPED: Final = (TERMINATED, 128 + signal.SIGINT)
 """The exit codes that are no result of a stopped program. Many services handle SIGTERM as they do Ctrl-C."""
-UNKNOWN: Final = "result is unknown"
-"""Part of each notice about an exit code that cannot be known. No code is free to say that, so a sweep looks for it."""
 _PF_EXITING: Final = 0x4
 # Positions in the result of `process_status`; proc(5) numbers these fields 3, 9 and 34.
 _STATE: Final = 0
@@ -37,10 +35,15 @@ _CAUGHT_SIGNALS: Final = 31
 class ProgramWatchdog(watchdog.Watchdog):
     """The policy of `kvnode chaos`: the program gets SIGTERM first, and its exit code is the result."""
 
-    def __init__(self, job: watchdog.Job, recordings: Sequence[str]) -> None:
-        """`recordings` are the directories of the recordings, which show the processes that call the cluster."""
+    def __init__(self, job: watchdog.Job, recordings: Sequence[str], doubt_fd: int) -> None:
+        """`recordings` are the directories of the recordings, which show the processes that call the cluster.
+
+        The pipe `doubt_fd` gets a byte if the program's result cannot be known, because no exit code is free for that.
+        """
         super().__init__(job)
         self._recordings = recordings
+        self._doubt_fd = doubt_fd
+        os.set_inheritable(doubt_fd, False)
 
     def _skip(self, name: str) -> int:
         return TERMINATED
@@ -53,11 +56,16 @@ class ProgramWatchdog(watchdog.Watchdog):
         code = tree.exit_codes[program]
         may_have_failed = any(tree.exit_codes[each] not in (0, *STOPPED) for each in orphans)
         survivors = tree.kill()
+        if code is None or may_have_failed:
+            with suppress(BrokenPipeError):  # `kvnode chaos` has been killed
+                os.write(self._doubt_fd, b"?")
         if code is None:
-            watchdog.notice(f"killed {name}, which still ran {2 * watchdog.GRACE_S:g} s after SIGTERM; its {UNKNOWN}")
+            watchdog.notice(
+                f"killed {name}, which still ran {2 * watchdog.GRACE_S:g} s after SIGTERM; its result is unknown"
+            )
         elif may_have_failed:
             watchdog.notice(
-                f"the program's {UNKNOWN}, because SIGTERM killed {name}, and a process that it left may"
+                f"the program's result is unknown, because SIGTERM killed {name}, and a process that it left may"
                 " have failed; run the program directly, or with `exec`, and let it handle that signal"
             )
         self._report_survivors(name, survivors)
@@ -151,9 +159,9 @@ def _gateway_callers(recordings: Sequence[str]) -> set[int]:
 
 
 def main() -> NoReturn:
-    """Run the watchdog. `sys.argv` holds a `Job` and the recordings, each as JSON, followed by the command to run."""
-    _, job, recordings, *command = sys.argv
-    sys.exit(ProgramWatchdog(watchdog.take_job(job), json.loads(recordings)).run(command))
+    """Run the watchdog. `sys.argv` holds the arguments of `ProgramWatchdog` as JSON, and then the command to run."""
+    _, job, recordings, doubt_fd, *command = sys.argv
+    sys.exit(ProgramWatchdog(watchdog.take_job(job), json.loads(recordings), int(doubt_fd)).run(command))
 
 
 if __name__ == "__main__":

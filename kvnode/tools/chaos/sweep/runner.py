@@ -28,7 +28,6 @@ from kvnode.testing.history.internal import choose_cluster, has_anomalies, recor
 from kvnode.testing.history.report import HistoryReport
 from kvnode.testing.injection.aimed import injector
 from kvnode.testing.injection.aimed.trace import CURRENT, HOLD_S_MAX, Aim, Answer, Call, Trace
-from kvnode.tools.chaos import program_watchdog
 from kvnode.tools.chaos import run as random_run
 from kvnode.tools.chaos.program import POLL_S, Program
 from kvnode.tools.chaos.run import FINAL_READS_S, Plan
@@ -164,12 +163,12 @@ class Runner:
         # Answers serve only the program's processes, which choose stale reads from them.
         run.events = [each for each in trace.events() if not isinstance(each, Answer)]
         if run.exit_code is None and self._has_duration:  # without a duration, a run that has not ended hangs
-            self._note_signal(run, code_after_signal)
+            self._note_signal(run, code_after_signal, is_result_unknown=program.is_result_unknown)
         if trace.is_full and run.exit_code is not None:
             run.doubt = "It makes more calls than a sweep can trace: give it less work."
         return run
 
-    def _note_signal(self, run: Run, exit_code: int | None) -> None:
+    def _note_signal(self, run: Run, exit_code: int | None, *, is_result_unknown: bool) -> None:
         """Complete a run that has lasted for its whole duration. `exit_code` is None if our signal has ended it."""
         should_end_by_itself = self.baseline is not None and not self.baseline.got_signal
         is_unfinished = exit_code is None and should_end_by_itself
@@ -178,9 +177,15 @@ class Runner:
         run.exit_code = exit_code or 0  # it is normal for a service to die of SIGTERM
         run.got_signal = True
         if is_unfinished:
-            run.doubt = "Unlike its first run, it did not end by itself: give it a longer --duration, or none."
-        elif exit_code is None and any(program_watchdog.UNKNOWN in line for line in run.output):
-            run.doubt = "Its result after SIGTERM is unknown: let it exit when it gets that signal."
+            run.doubt = (
+                "The program ended by itself in its first run, but this run lasted until --duration ended. Pass a"
+                " longer --duration, or none."
+            )
+        elif exit_code is None and is_result_unknown:
+            run.doubt = (
+                "The program gave no exit code when --duration ended. Handle SIGTERM: check your data, and exit with 0"
+                " if it is right."
+            )
 
     @property
     def _has_duration(self) -> bool:
