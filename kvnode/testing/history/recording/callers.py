@@ -204,6 +204,13 @@ def _site(frames: Iterable[FrameType]) -> str:
     return fallback
 
 
+def package_frames(running: Iterable[FrameType]) -> list[FrameType]:
+    """Return the frames of installed packages that are in progress, among `running` and in this thread's tasks."""
+    tasks = asyncio.all_tasks() if _current_task() else ()
+    frames = [*running, *(frame for task in tasks for frame in _suspended(task))]
+    return [frame for frame in frames if _source(frame.f_code.co_filename)[1]]
+
+
 @lru_cache(maxsize=4096)
 def _source(path: str) -> tuple[str, bool]:
     """Return a file's name, or nothing for the client and the standard library, and whether pip has installed it."""

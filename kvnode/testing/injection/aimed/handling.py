@@ -8,9 +8,17 @@
 A call cleans up if it comes from an `except`, `finally` or `__exit__` that the error has reached. Python shows that in
 `sys.exception()`, which `stack` reads as each call begins.
 
-It also matters which exception ends the program. Python leaves one that nobody has caught in `sys.last_value`, and so
-does pytest. If that is the injected error, the program has given up, which it may. If it is a bug, such as a failed
-assertion, the program has gone on and found damage. `report_uncaught` writes that to the trace.
+It also matters which exception ends the program or its test, and `report_uncaught` writes that to the trace. If it is
+the injected error, the program has given up, which it may. If it is a bug, such as a failed assertion, the program has
+gone on and found damage.
+
+But a framework can turn the error into a result, and a test then fails its assertion about that result:
+
+    response = client.put("/names/7")    # the service gets the error, and answers 503
+    assert response.status_code == 200
+
+No list of frameworks is needed to recognize this. The functions of installed packages that were in progress at the fault
+have ended since, and their variables still hold the response, or the exception that they have caught.
 """
 
 from __future__ import annotations
@@ -19,14 +27,18 @@ import atexit
 import sys
 import threading
 from asyncio import CancelledError
+from collections.abc import Sequence
+from contextlib import suppress
 from contextvars import Context, ContextVar
-from functools import partial
-from typing import Final, NamedTuple
+from http import HTTPStatus
+from inspect import getattr_static
+from types import FrameType
+from typing import Any, Final, NamedTuple
 
 from kvclient import KvError
 from kvnode.testing.history.recording import callers
 from kvnode.testing.injection.aimed import runners
-from kvnode.testing.injection.aimed.trace import Trace, Uncaught
+from kvnode.testing.injection.aimed.trace import Meaning, Trace, Uncaught
 from kvnode.testing.injection.disturbance import CAUSE
 
 CHAIN_MAX: Final = 100
@@ -76,26 +88,50 @@ def mark(error: BaseException) -> None:
 
 def report_uncaught(trace: Trace) -> None:
     """Let the trace know later which exception has ended this test or process. Call this when the fault happens."""
-    # Another thread or a web framework passes the error on as a result, about which an assertion may then fail.
-    # That assertion does not show that the program has gone on.
-    raises_to_top = stack().is_main_thread and not runners.is_in_web_request()
-    report = partial(_report, trace, raises_to_top=raises_to_top)
-    reports_after_test = runners.after_pytest_test(report)
+    packages = callers.package_frames(frame for _, frame in runners.main_frames())
+    is_main_thread = stack().is_main_thread
+
+    def report(error: BaseException | None) -> None:
+        if error is not None:
+            trace.add(Uncaught(meaning_of(error, packages, is_main_thread=is_main_thread)))
+
     # A test runner catches the exceptions of its tests, so its exit says nothing about this one.
-    if not reports_after_test and not runners.is_runner():
-        atexit.register(report)
+    if not runners.on_test_failure(report) and not runners.is_runner():
+        atexit.register(lambda: report(getattr(sys, "last_value", None)))
 
 
-def _report(trace: Trace, *, raises_to_top: bool) -> None:
-    """Trace the uncaught exception, if it shows what the program did. Otherwise the program's later calls decide."""
-    error = getattr(sys, "last_value", None)
-    is_bug = isinstance(error, _BUGS)
-    if is_injected(error):
-        # A bug in the error's handler is no proof of giving up: the handler may have retried, and failed its check.
-        if not is_bug:
-            trace.add(Uncaught(is_injected=True))
-    elif raises_to_top and is_bug:
-        trace.add(Uncaught(is_injected=False))
+def meaning_of(error: BaseException, packages: Sequence[FrameType], *, is_main_thread: bool) -> Meaning:
+    """Return what an uncaught exception shows. `packages` and `is_main_thread` describe the call with the fault."""
+    if not isinstance(error, _BUGS):
+        return "gave up" if is_injected(error) else "nothing"
+    if is_injected(error):  # the error's handler may have given up, or may have retried and failed its check
+        return "nothing"
+    variables = [(frame, value) for frame in packages for value in list(frame.f_locals.values())]
+    if any(_has_caught(frame, value) for frame, value in variables):  # as click's `CliRunner` does
+        return "nothing"
+    status = max((_http_status(value) for _, value in variables), default=0)
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:  # the service has reported the error
+        return "nothing"
+    if status >= HTTPStatus.MULTIPLE_CHOICES:  # a 404 may report the error, or may mistake it for a missing key
+        return "unclear"
+    # Another thread can pass the error on only as a result, about which an assertion may then fail.
+    return "went on" if status or is_main_thread else "nothing"
+
+
+def _has_caught(frame: FrameType, value: Any) -> bool:
+    """Return whether `value` is the injected error or its effect, and has travelled no further than to `frame`."""
+    if not issubclass(type(value), BaseException):  # `isinstance` would evaluate a lazy object
+        return False
+    return value.__traceback__ is not None and value.__traceback__.tb_frame is frame and is_injected(value)
+
+
+def _http_status(value: Any) -> int:
+    """Return the status of an HTTP response, or 0 for any other value."""
+    with suppress(Exception):  # it may be any object, with any property
+        # A class has only a default status, and the static lookup leaves lazy objects alone.
+        if not issubclass(type(value), type) and getattr_static(value, "status_code", None) is not None:
+            return int(value.status_code)
+    return 0
 
 
 def is_injected(error: BaseException | None) -> bool:

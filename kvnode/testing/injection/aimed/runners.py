@@ -6,12 +6,12 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from types import FrameType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 _RUNNERS: Final = ("_pytest.", "unittest.case", "unittest.loader", "unittest.suite", "django.test.runner")
 _TEARDOWNS: Final = ("_callTearDown", "doCleanups")
-_WEB_CLIENTS: Final = ("django.test.client", "werkzeug.test", "httpx.")
 
 
 class CurrentTest(NamedTuple):
@@ -21,7 +21,7 @@ class CurrentTest(NamedTuple):
     is_teardown: bool = False
 
 
-def _main_frames() -> Iterator[tuple[str, FrameType]]:
+def main_frames() -> Iterator[tuple[str, FrameType]]:
     """Yield the frames of the main thread from the inside, each with the name of its module."""
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
     while frame is not None:
@@ -31,7 +31,7 @@ def _main_frames() -> Iterator[tuple[str, FrameType]]:
 
 def is_runner() -> bool:
     """Return whether this process runs tests. A worker that a test has forked does not."""
-    for module, _ in _main_frames():
+    for module, _ in main_frames():
         if module.startswith(_RUNNERS):
             return True
         if module == "multiprocessing.process":
@@ -48,8 +48,8 @@ def current_test() -> CurrentTest:
     if phase == "(setup)" and not is_runner():  # a fixture's server may serve later tests too
         return CurrentTest()
     is_teardown = phase == "(teardown)"
-    for module, frame in _main_frames():
-        if module == "unittest.case":
+    for module, frame in main_frames():
+        if module in ("unittest.case", "unittest.async_case"):
             is_teardown |= frame.f_code.co_name in _TEARDOWNS
             if frame.f_code.co_name == "run":
                 return CurrentTest(name or frame.f_locals["self"].id(), is_teardown)
@@ -58,15 +58,47 @@ def current_test() -> CurrentTest:
     return CurrentTest(name, is_teardown)
 
 
-def is_in_web_request() -> bool:
-    """Return whether the main thread is inside a request of a web framework's test client."""
-    return any(module.startswith(_WEB_CLIENTS) for module, _ in _main_frames())
+def on_test_failure(function: Callable[[BaseException], None]) -> bool:
+    """Pass on the exception with which the current test, or one of its subtests, first fails.
 
-
-def after_pytest_test(function: Callable[[], None]) -> bool:
-    """Call `function` once the body of the current pytest test has ended. Return False if there is none."""
-    for module, frame in _main_frames():
+    Return False if no test is running.
+    """
+    unittest_run = None
+    for module, frame in main_frames():
         if module == "_pytest.runner" and frame.f_code.co_name == "pytest_runtest_call":
-            frame.f_locals["item"].addfinalizer(function)
+            item = frame.f_locals["item"]
+            item.config.pluginmanager.register(_Failures(item, function))
             return True
-    return False
+        if module == "unittest.case" and frame.f_code.co_name == "run":  # pytest, further out, may be running it
+            unittest_run = unittest_run or frame.f_locals
+    if unittest_run is not None:
+        _Failures(unittest_run["self"], function).follow(unittest_run["result"])
+    return unittest_run is not None
+
+
+class _Failures:
+    """Waits for the first failure of a test, as a plugin of pytest or through a `unittest.TestResult`."""
+
+    def __init__(self, test: object, function: Callable[[BaseException], None]) -> None:
+        self._test: object = test
+        self._function = function
+
+    def _note(self, test: object, error: BaseException | None) -> None:
+        if test is self._test and error is not None:
+            self._test = None
+            self._function(error)
+
+    def pytest_runtest_makereport(self, item: object, call: Any) -> None:
+        """pytest calls this after each phase of a test, and after each subtest."""
+        self._note(item, None if call.excinfo is None else call.excinfo.value)
+
+    def follow(self, result: object) -> None:
+        """Intercept the methods through which unittest reports a failure. Each gets `sys.exc_info()` last."""
+
+        def add(method: Callable[..., object], test: object, *arguments: Any) -> object:
+            self._note(test, arguments[-1] and arguments[-1][1])
+            return method(test, *arguments)
+
+        for name in ("addError", "addFailure", "addSubTest"):
+            if hasattr(result, name):
+                setattr(result, name, partial(add, getattr(result, name)))

@@ -15,7 +15,7 @@ from _thread import RLock
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -30,6 +30,9 @@ BYTES_MAX: Final = 64 << 20
 """The size of a trace, about 100,000 calls, beyond which it omits further calls and answers."""
 HOLD_S_MAX: Final = 4.0
 """The longest time for which a fault is held back. Many HTTP clients give up after five seconds."""
+
+Meaning = Literal["gave up", "went on", "unclear", "nothing"]
+"""What an exception shows about the program's reaction to the fault. If it shows nothing, the later calls decide."""
 
 
 class SweepSite(NamedTuple):
@@ -91,10 +94,9 @@ class Delivery(Struct, array_like=True, tag=True):
 
 
 class Uncaught(Struct, array_like=True, tag=True):
-    """An exception has ended the process or the test that got the fault."""
+    """An exception has ended the process, test or subtest that got the fault."""
 
-    is_injected: bool
-    """True for the injected error or one that it has caused, and False for a later failed assertion or the like."""
+    meaning: Meaning
 
 
 class Answer(Struct, array_like=True, tag=True):

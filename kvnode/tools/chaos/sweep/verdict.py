@@ -106,15 +106,23 @@ def _has_stuck_replacement(run: Run, crash: Hit) -> bool:
 def _after_error(run: Run, baseline: Run, hit: Hit, *, is_suite: bool) -> Verdict:
     """Classify a run that has exited with an error, after a fault that may excuse it."""
     assert run.aim is not None
-    if uncaught := run.first(Uncaught):
-        if not uncaught.is_injected:
+    uncaught = run.first(Uncaught)
+    if uncaught is None or uncaught.meaning == "nothing":
+        if run.got_signal and run.aim.kind != "crash":
             return _went_on(run)
+    elif uncaught.meaning == "went on":
+        return _went_on(run)
+    elif uncaught.meaning == "unclear":
+        return Verdict(
+            "unclear",
+            "The service answered with neither a success nor a server error, so it may have hidden the fault. Let it"
+            f" answer 503 when a call fails. The program {run.ending}.",
+        )
+    else:
         # If only a child has died of the error, its parent may have gone on.
         work = _further_work(run, baseline, hit.call, after=uncaught)
         if all(call.process == hit.call.process or call.site.test != hit.call.site.test for call in work):
             return Verdict("stopped")
-    elif run.got_signal and run.aim.kind != "crash":
-        return _went_on(run)
     if delivery := run.first(Delivery):
         return _after_delivery(run, baseline, hit.call, delivery, is_suite=is_suite)
     if run.aim.kind != "lost lock":
@@ -132,10 +140,14 @@ def _further_work(run: Run, baseline: Run, hit: Call, after: Event) -> list[Call
     """Return the later calls that neither clean up nor belong to another test."""
     locks = lock_names(run.calls(), baseline)
     later = run.calls(after)
+    uncaught = run.first(Uncaught)
+    # Once a test has failed, its runner goes on with the teardown or the next subtest. The program does not.
+    after_failure = run.calls(uncaught) if uncaught and hit.site.test else []
+    by_runner = {id(call) for call in after_failure if call.process == hit.process}
     released = {call.name for call in later if call.is_delete and call.name in locks}
 
     def is_work(call: Call) -> bool:
-        if call.site.test and call.site.test != hit.site.test:
+        if id(call) in by_runner or (call.site.test and call.site.test != hit.site.test):
             return False
         if (call.site.method, call.name) == (hit.site.method, hit.name):
             # This is a retry, unless a handler puts another value, such as a job's status.
