@@ -9,7 +9,7 @@ from kvnode.faults.sites import Site, shown
 
 LAST_MAX: Final = 3
 
-Kind = Literal["delay", "refusal", "lost request", "lost reply", "lost lock", "crash", "stale read"]
+Kind = Literal["delay", "refusal", "lost request", "lost reply", "lost lock", "crash", "stale read", "slow write"]
 _TEXTS: Final[dict[Kind | None, str]] = {
     "delay": "{call} was delayed",
     "refusal": "{call} was refused with {error}",

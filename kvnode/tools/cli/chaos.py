@@ -85,7 +85,8 @@ def _split(context: click.Context, parameter: click.Parameter, values: tuple[str
     multiple=True,
     callback=_split,
     help=f"The kinds of fault. `{CALLS}` delays and fails the program's own calls, which tests its error handling, and"
-    f" `{ALL}` is every kind. Default: {', '.join(KINDS)}.",
+    f" `{ALL}` is every kind. Default: {', '.join(KINDS)}. A sweep takes the names in its report instead, such as"
+    " 'lost reply,refusal', and tries all of them by default.",
 )
 @click.option(
     "--http-port",
@@ -167,8 +168,9 @@ def chaos(
     stale read, lost update or broken guarantee with its line. Without PROGRAM, a small built-in workload runs. Ctrl-C
     ends the run early, and still reports.
 
-    With --sweep, the nodes stay healthy, and each run has empty stores and one fault at one call: an error, a lost
-    lock, a crash or a stale read. Only the temporary cluster is reset, so the program's other effects are repeated.
+    With --sweep, the nodes stay healthy, and each run has empty stores and one fault at one call: an error, a slow
+    write, a lost lock, a crash or a stale read. The verdict rests on the program's exit code, so let the program check
+    its own data. Only the temporary cluster is reset, so the program's other effects are repeated.
 
     \b
     Example:
@@ -185,7 +187,12 @@ def chaos(
     from kvnode.tools.chaos import run
 
     _check_mode(click.get_current_context().params)
-    _require_known("--faults", kinds, (*KINDS, CALLS, ALL))
+    if sweep:
+        from kvnode.tools.chaos.sweep.trials import ORDER
+
+        _require_known("--faults of a sweep", kinds, ORDER)
+    else:
+        _require_known("--faults", kinds, (*KINDS, CALLS, ALL))
     _require_known("--allow-unchecked", allow_unchecked, REASON_NAMES)
     if duration is not None and not duration > 0:
         raise click.UsageError(f"--duration must be more than 0 seconds, not {duration:g}")
@@ -274,7 +281,6 @@ def _check_mode(given: dict[str, Any]) -> None:
         return
     for option, is_given, reason in (
         ("--seed", given["seed"] is not None, "it has no random faults"),
-        ("--faults", given["kinds"], "it tries every fault of calls, and none of nodes"),
         ("--repeat", given["repeat"], "it runs the program once for each fault"),
         ("--allow-unchecked", given["allow_unchecked"], "unchecked calls never fail it"),
     ):

@@ -8,22 +8,38 @@ from collections.abc import Collection
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from kvclient.internal import CALLS, Quorum, runtime
 from kvclient.ops.requests.context import ClientContext
+from kvclient.recording import Step
 from kvnode.faults import sites
 from kvnode.faults.call_faults import CallFaults
 from kvnode.faults.injections import Kind
 from kvnode.testing.history.recording import callers
 from kvnode.testing.injection.aimed import handling, runners
+from kvnode.testing.injection.aimed.dapr_locks import LOCKS, UNLOCKS, DaprLocks
 from kvnode.testing.injection.aimed.stale_reads import KeyStates, Stale
-from kvnode.testing.injection.aimed.trace import ANONYMOUS, CURRENT, HOLD_S_MAX, Call, Delivery, Hit, SweepSite, Trace
+from kvnode.testing.injection.aimed.trace import (
+    ANONYMOUS,
+    CURRENT,
+    HOLD_S_MAX,
+    Aim,
+    Call,
+    Delivery,
+    Held,
+    Hit,
+    SweepSite,
+    Trace,
+)
 from kvnode.util import current_request
 
 _POLL_S: Final = 0.02
-_UNLOCKS: Final = ("POST /v1.0-alpha1/unlock", "gRPC UnlockAlpha1")
+HOLD_SHARE_MAX: Final = 0.5
+"""The part of its timeout, and of the time left to any Dapr lock, for which a write may be held."""
+T = TypeVar("T")
 
 
 @dataclass
@@ -36,6 +52,8 @@ class Details:
     is_create: bool = False
     w: int = 0
     stale: Stale | None = None
+    id_lifetime_s: float = inf
+    """For how long the call's operation id is valid."""
 
 
 details: Final[ContextVar[Details | None]] = ContextVar("the details of the program's call", default=None)
@@ -51,6 +69,7 @@ class AimedFaults(CallFaults):
 
     def _begin_run(self) -> None:
         self.keys = KeyStates(self.trace)
+        self.dapr_locks = DaprLocks()
         self.undelivered: Call | None = None
         """The call that has met the fault, until its caller gets an error."""
         self._drawn: Call | None = None
@@ -79,10 +98,8 @@ class AimedFaults(CallFaults):
         test = runners.CurrentTest() if current_request.served.get() else runners.current_test()
         given = details.get() or Details()
         kinds: list[Kind] = [kind for kind in possible if kind != "delay"]  # only random faults include delays
-        # A crash comes before a write, and only writes can lose their reply. It kills the calling process, which must
-        # be the program's own: neither the gateway or the command line, nor a test runner such as pytest.
-        if "lost reply" in possible and not is_anonymous and not runners.is_runner():
-            kinds.append("crash")
+        if "lost reply" in possible:  # only writes can lose their reply
+            kinds += self._faults_before_write(call.site.line, given, is_anonymous=is_anonymous)
         traced = Call(
             at_s=runtime.monotonic_s(),
             site=SweepSite(*call.site, test=test.name),
@@ -90,7 +107,7 @@ class AimedFaults(CallFaults):
             process=ANONYMOUS if is_anonymous else os.getpid(),
             callers=call.callers,
             possible=tuple(kinds),
-            is_cleanup=test.is_teardown or handling.stack().is_handling or call.site.line.startswith(_UNLOCKS),
+            is_cleanup=test.is_teardown or handling.stack().is_handling or call.site.line.startswith(UNLOCKS),
             is_delete=given.is_delete,
             is_create=given.is_create,
             is_late=not self.trace.is_armed,  # the sweep disarms the trace when it stops the program
@@ -100,6 +117,15 @@ class AimedFaults(CallFaults):
             self._drawn = traced
             self.rng.seed(str(traced.site))  # the class of an error varies with the site, but not between runs
         return kind
+
+    def _faults_before_write(self, line: str, given: Details, *, is_anonymous: bool) -> list[Kind]:
+        if line.startswith(LOCKS + UNLOCKS):  # only the first step of taking a lock lets another caller get ahead
+            return ["slow write"] if given.is_create else []
+        # A crash kills the calling process, which must be the program's own: neither the gateway or the command line,
+        # nor a test runner such as pytest.
+        if not is_anonymous and not runners.is_runner():
+            return ["slow write", "crash"]
+        return ["slow write", "lost lock"] if self.dapr_locks.are_held() else ["slow write"]
 
     def put_back(self, call: sites.SiteCall, kind: Kind) -> None:
         """Keep the fault for the site's next call, because this one has written nothing."""
@@ -125,16 +151,54 @@ class AimedFaults(CallFaults):
         try:
             if trace.aim is not None and trace.aim.quiet_s:
                 await context.pool.enter_loop()
-                is_quiet = await _becomes_quiet(trace, trace.aim.quiet_s)
+                is_quiet = await _becomes_quiet(trace, trace.aim.quiet_s, HOLD_S_MAX)
         finally:  # the caller's own timeout may end the wait
             trace.add(Delivery(runtime.monotonic_s(), is_quiet))
 
+    async def hold(self, context: ClientContext, write: Step[T], timeout_s: float) -> T:
+        """Let the other callers overtake a write. If the run's fault is a lost lock, end that lock first."""
+        self.undelivered = None  # the fault itself causes no error
+        trace = self.trace
+        aim = trace.aim
+        assert aim is not None
+        await context.pool.enter_loop()
+        if aim.reply_delay_s:
+            return await self._delay_reply(trace, aim, write)
+        held = Held(held_s=0, is_cancelled=True)
+        is_quiet = False
+        try:
+            if aim.kind == "lost lock":
+                await self.dapr_locks.end_newest()
+            began_s = runtime.monotonic_s()
+            # The write must still succeed, and no lock may expire by itself, which would be another fault.
+            left_s = min(timeout_s, (details.get() or Details()).id_lifetime_s, self.dapr_locks.left_s())
+            is_quiet = await _becomes_quiet(trace, aim.quiet_s, min(HOLD_S_MAX, left_s * HOLD_SHARE_MAX))
+            held = Held(runtime.monotonic_s() - began_s)
+            return await write()
+        except Exception as error:  # such as a conflict with an overtaking write, after which the program may give up
+            handling.mark(error)
+            trace.add(Delivery(runtime.monotonic_s(), is_quiet))
+            raise
+        finally:
+            trace.add(held)
 
-async def _becomes_quiet(trace: Trace, quiet_s: float) -> bool:
+    async def _delay_reply(self, trace: Trace, aim: Aim, write: Step[T]) -> T:
+        """Do all that `hold` does, but apply the write first, so that nobody overtakes it."""
+        try:
+            return await write()
+        finally:
+            if aim.kind == "lost lock":
+                await self.dapr_locks.end_newest()
+            trace.add(Held(aim.reply_delay_s))
+            await _becomes_quiet(trace, quiet_s=inf, limit_s=aim.reply_delay_s)
+
+
+async def _becomes_quiet(trace: Trace, quiet_s: float, limit_s: float) -> bool:
+    """Wait until nobody has made a call for `quiet_s`. Return False if `limit_s` or the run's faults end first."""
     count = 0
     active_s = runtime.monotonic_s()
-    until_s = active_s + HOLD_S_MAX
-    while (now_s := runtime.monotonic_s()) < until_s:
+    until_s = active_s + limit_s
+    while (now_s := runtime.monotonic_s()) < until_s and trace.is_armed:
         if events := trace.events(count):
             count += len(events)
             active_s = now_s

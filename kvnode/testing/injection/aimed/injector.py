@@ -1,4 +1,4 @@
-"""Extends the injector of random faults for a sweep: it can crash a process or answer with a stale value.
+"""Extends the injector of random faults for a sweep: it can crash a process, hold a write, or give a stale value.
 
 It also notes when an error reaches the program, which one for a single key of a batch may never do.
 """
@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
 from kvclient import Item, KvError, Lease, OutcomeUnknown, Store, tasks
+from kvclient.operation_ids import parse_operation_id
 from kvclient.ops.requests.context import ClientContext
 from kvclient.recording import Step, TransactionObserver
 from kvclient.wire.client_messages import CHECK_ABSENT
@@ -27,6 +28,7 @@ from kvnode.testing.injection.aimed.aimed_faults import AimedFaults, Details, de
 from kvnode.testing.injection.aimed.trace import CURRENT
 from kvnode.testing.injection.disturbance import Disturbance
 from kvnode.testing.injection.injector import Injector, attach, refused
+from kvnode.util import current_request
 
 copy_context = handling.copy_context
 
@@ -61,6 +63,10 @@ class _SweepDisturbance(Disturbance):
         return cast(T, given.stale.item is not None if given.method == "exists" else given.stale.item)
 
     async def write(self, step: Step[T], timeout_s: float, error: OutcomeUnknown, *, needs_quorum: bool) -> T:
+        # Without a lease, the lost lock is a Dapr lock.
+        if self.kind == "slow write" or (self.kind == "lost lock" and self.lease is None):
+            self.note()
+            return await cast(AimedFaults, self.faults).hold(self.context, step, timeout_s)
         if self.kind == "crash":
             self.note()
             try:
@@ -107,6 +113,8 @@ class SweepInjector(Injector):
             key = arguments[0] if arguments else options.get("key")
             given = self._details(store, method, key, options)
             result = await self.step(partial(disturbed, *arguments, **options), given)
+            if (request := current_request.served.get()) and isinstance(key, str):
+                self._aimed.dapr_locks.note(request.name, store, method, key, result)
             if method == "update" and options.get("operation_id") is not None and store.type == "value":
                 self._aimed.trace.add(stale_reads.answer_of_update(store, result, given.w))
             return result
@@ -144,6 +152,9 @@ class SweepInjector(Injector):
         name = f"{store.name}\0{key}" if isinstance(key, str) else ""
         given = Details(method, name, is_delete=method in _DELETES, w=w if isinstance(w, int) else 0)
         with suppress(KvError):  # the call itself reports an invalid argument
+            if options.get("operation_id") is not None:
+                operation_id = parse_operation_id(options["operation_id"])
+                given.id_lifetime_s = (operation_id.deadline_ms - operation_id.issued_at_ms) / 1000
             if method == "put":
                 given.is_create = store._defaults.write_plan(options).check == CHECK_ABSENT
             elif method == "count":

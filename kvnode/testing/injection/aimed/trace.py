@@ -56,7 +56,9 @@ class Aim(NamedTuple):
     is_second: bool = False
     """Whether the site's second call gets it, instead of the first."""
     quiet_s: float = 0
-    """If not 0, the error or crash is held back until nobody has made a call for this long."""
+    """If not 0, the write, error or crash is held back until nobody has made a call for this long."""
+    reply_delay_s: float = 0
+    """If not 0, the write that the fault would hold is applied at once, and its reply is this late instead."""
 
 
 class Call(Struct, array_like=True, tag=True):
@@ -78,11 +80,31 @@ class Call(Struct, array_like=True, tag=True):
     is_late: bool = False
     """Whether the faults have ended, as they do before a service gets SIGTERM."""
 
+    @property
+    def caller(self) -> tuple[int, ...]:
+        """The process, and its thread or task."""
+        return self.process, *self.callers[:1]
+
+    def is_held_by(self, kind: Kind) -> bool:
+        """Return whether this fault holds the write until the other callers are quiet.
+
+        A Python lease needs no such wait, because it is handed to a waiting caller at once.
+        """
+        return kind == "slow write" or (kind == "lost lock" and self.process == ANONYMOUS)
+
 
 class Hit(Struct, array_like=True, tag=True):
     """The fault has happened."""
 
     call: Call
+
+
+class Held(Struct, array_like=True, tag=True):
+    """A write that was held back has ended."""
+
+    held_s: float
+    is_cancelled: bool = False
+    """Whether its caller has stopped waiting for it."""
 
 
 class Delivery(Struct, array_like=True, tag=True):
@@ -112,7 +134,7 @@ class Answer(Struct, array_like=True, tag=True):
     """Its content and its times of expiry and creation, or None for a delete."""
 
 
-Event = Call | Hit | Delivery | Uncaught | Answer
+Event = Call | Hit | Held | Delivery | Uncaught | Answer
 _decode: Final = msgspec.json.Decoder(Event).decode
 
 

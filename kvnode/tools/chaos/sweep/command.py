@@ -14,7 +14,7 @@ from kvnode.tools.admin import output
 from kvnode.tools.chaos.run import why_no_calls
 from kvnode.tools.chaos.sweep.report import Report, Section, condition
 from kvnode.tools.chaos.sweep.runner import CutShortError, Runner
-from kvnode.tools.chaos.sweep.trials import Sweep, Trial
+from kvnode.tools.chaos.sweep.trials import ORDER, Sweep, Trial
 from kvnode.util.sanitize import sanitize_line
 
 _COLOURS = {"passed": "green", "failed": "red", "unclear": "yellow"}
@@ -28,7 +28,7 @@ def carry_out(runner: Runner, report: Report, *, only: str | None, keep_going: b
         report.trials = sweep.trials
         report.first_findings = sweep.findings
         if sweep.failed_without_fault is None and not sweep.baseline.doubt:
-            _attempt_all(sweep, sweep.chosen(only), keep_going=keep_going)
+            _attempt_all(sweep, sweep.chosen(only, runner.plan.kinds or ORDER), keep_going=keep_going)
         report.obstacle = _obstacle(sweep, runner, report.program)
     except CutShortError as error:
         report.obstacle = Section(str(error))
@@ -61,9 +61,12 @@ def _obstacle(sweep: Sweep, runner: Runner, program: str) -> Section | None:
         return Section(f"The sweep cannot test `{program}`.", sweep.baseline.doubt, sweep.baseline.output)
     assert runner.first_report is not None
     if not any(each.is_injected for each in sweep.trials):
-        remedy = (
-            "let the program make the same calls in each run" if sweep.trials else why_no_calls(runner.first_report)
-        )
+        if not sweep.trials:
+            remedy = why_no_calls(runner.first_report)
+        elif runner.plan.kinds and all(each.is_skipped for each in sweep.trials):
+            remedy = "none of the program's calls can have the chosen faults, so name others in --faults"
+        else:
+            remedy = "let the program make the same calls in each run"
         return Section(f"The sweep proved nothing, because it injected no fault: {remedy}.")
     recording = recording_of(runner.first_report)
     if recording.has_unrecorded_client or recording.has_unrecorded_write:

@@ -24,6 +24,7 @@ _CONDITIONS: Final[dict[Kind, str]] = {
     "lost request": "the request of {call} is lost",
     "refusal": "{call} is refused",
     "stale read": "{call} returns the key's previous state",
+    "slow write": "{call} is slow",
     "crash": "the process crashes before {call}",
     "lost lock": "the lock is lost before {call}",
 }

@@ -27,7 +27,7 @@ from kvnode.testing.history.history import History
 from kvnode.testing.history.internal import choose_cluster, has_anomalies, recording_of
 from kvnode.testing.history.report import HistoryReport
 from kvnode.testing.injection.aimed import injector
-from kvnode.testing.injection.aimed.trace import CURRENT, HOLD_S_MAX, Aim, Answer, Call, Trace
+from kvnode.testing.injection.aimed.trace import ANONYMOUS, CURRENT, HOLD_S_MAX, Aim, Answer, Call, Held, Hit, Trace
 from kvnode.tools.chaos import run as random_run
 from kvnode.tools.chaos.program import POLL_S, Program
 from kvnode.tools.chaos.run import FINAL_READS_S, Plan
@@ -158,6 +158,7 @@ class Runner:
                 trace.disarm()  # the program may check its data when it gets the signal
                 code_after_signal = program.stop()
             run.output = streams.last_lines(output)
+        _wait_for_held_write(trace)
         if self.interrupted.is_set():  # Ctrl-C also reaches the program, whose reaction to it is no failure
             raise CutShortError("The sweep was interrupted.")
         # Answers serve only the program's processes, which choose stale reads from them.
@@ -165,7 +166,7 @@ class Runner:
         if run.exit_code is None and self._has_duration:  # without a duration, a run that has not ended hangs
             self._note_signal(run, code_after_signal, is_result_unknown=program.is_result_unknown)
         if trace.is_full and run.exit_code is not None:
-            run.doubt = "It makes more calls than a sweep can trace: give it less work."
+            run.doubt = "The program makes more calls than a sweep can trace. Give it less work."
         return run
 
     def _note_signal(self, run: Run, exit_code: int | None, *, is_result_unknown: bool) -> None:
@@ -203,7 +204,7 @@ class Runner:
         """Poll for `--duration`, counted from the program's first call, so that a slow start takes nothing from it."""
         yield from _until(lambda: bool(trace.events()), self.plan.duration_s + OVERTIME_S)
         yield from _during(self.plan.duration_s)
-        if trace.aim is not None and trace.aim.quiet_s:  # this run loses time while its error is held back
+        if trace.aim is not None and trace.aim.quiet_s:  # this run loses time while its write or error is held back
             yield from _during(HOLD_S_MAX)
 
     def _polls_without_limit(self) -> Iterator[None]:
@@ -223,6 +224,18 @@ class Runner:
         locked_s = self.stores.locked_s(lock_names(calls, baseline))
         if 0 < locked_s <= LOCK_WAIT_S_MAX:
             yield from _during(locked_s + limit_s)
+
+
+def _wait_for_held_write(trace: Trace) -> None:
+    """Let the gateway finish a write that the program has not waited for. It must not reach the next run's data."""
+
+    def has_ended() -> bool:
+        return any(isinstance(each, Held) for each in trace.events())
+
+    hit = next((each.call for each in trace.events() if isinstance(each, Hit)), None)
+    if hit is not None and hit.process == ANONYMOUS and trace.aim is not None and hit.is_held_by(trace.aim.kind):
+        for _ in _until(has_ended, FINAL_READS_S):
+            pass
 
 
 def _during(limit_s: float) -> Iterator[None]:

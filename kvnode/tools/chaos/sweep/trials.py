@@ -2,13 +2,17 @@
 
 A *trial* is one fault at one site, and usually takes one run. A program that has stopped runs again on the same data.
 Before a failure is reported, a control run must pass without the fault, because files and other services are not reset.
+
+A failure after a held write needs one more control, in which the write is applied at once and only its reply is late.
+A program that fails this run too has no race there: it minds the delay, or the mere loss of its lock.
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from hashlib import sha256
@@ -18,19 +22,36 @@ from typing import Final
 
 from kvclient import ConfigError
 from kvnode.faults.injections import Kind
-from kvnode.testing.injection.aimed.trace import HOLD_S_MAX, Aim, Call, Delivery, Hit
+from kvnode.testing.injection.aimed.trace import ANONYMOUS, HOLD_S_MAX, Aim, Call, Delivery, Held, Hit
 from kvnode.tools.chaos.sweep.runner import Findings, Runner
-from kvnode.tools.chaos.sweep.verdict import Run, Verdict, classify
+from kvnode.tools.chaos.sweep.verdict import MINDS_DELAY, Run, Verdict, classify
 
-ORDER: Final[tuple[Kind, ...]] = ("lost reply", "refusal", "stale read", "crash", "lost lock", "lost request")
+ORDER: Final[tuple[Kind, ...]] = (
+    "lost reply",
+    "refusal",
+    "stale read",
+    "slow write",
+    "crash",
+    "lost lock",
+    "lost request",
+)
 """The faults that find the most bugs come first."""
 QUIET_S_MIN: Final = 1.0
+DELAY_MARGIN_S: Final = 0.2
+"""A control's reply is this much later than the held write's was, so that a timeout near that delay expires in both."""
 _TEST_COMMAND: Final = re.compile(r"pytest|unittest|jest|vitest|mocha|rspec|(--)?test")
 _NOT_RUN: Final = Verdict("not tested", "The sweep ended earlier. --keep-going continues after a failure.")
-_NOT_IN_BASELINE: Final = Verdict("not tested", "The run without faults made no such call.")
+_NOT_IN_BASELINE: Final = Verdict("not tested", "The program makes this call only after another fault.")
+_MINDS_LOSS: Final = Verdict(
+    "not tested", "The program also fails if the write is applied before the lock is lost, so it shows no race."
+)
+_NOT_CHOSEN: Final = Verdict("not tested", "--only has chosen another run.")
+_LEFT_OUT: Final = Verdict("not tested", "--faults leaves this fault out.")
 _LATE: Final = Verdict("not tested", "The call comes after SIGTERM, when the faults have ended.")
 _RUNS_ONCE: Final = Verdict(
-    "not tested", "The program stopped, but it cannot run twice on its data even without faults."
+    "not tested",
+    "The program gave up after the fault. Its recovery cannot be tested, because a second run on the same data fails"
+    " even without faults.",
 )
 
 
@@ -50,12 +71,24 @@ class Trial:
         """The name for `--only`. Unlike a number, it does not depend on the order of concurrent calls."""
         return sha256(f"{self.aim.site} {self.aim.kind} {self.aim.is_second}".encode()).hexdigest()[:8]
 
+    @property
+    def is_skipped(self) -> bool:
+        """Whether the sweep has ended before this trial, or its options have left the trial out."""
+        return self.verdict in (_NOT_RUN, _NOT_CHOSEN, _LEFT_OUT)
+
 
 def aims_of(calls: Sequence[Call]) -> list[Aim]:
     """Return the faults that the calls of a run could have had, in the order of their first calls."""
     aims: dict[Aim, None] = {}
+    callers: dict[str, set[tuple[int, ...]]] = defaultdict(set)
     for call in calls:
+        callers[call.site.test].add(call.caller)
+    for call in calls:
+        # The gateway and the command line may have any number of callers. Each test has its own.
+        has_rival = call.process == ANONYMOUS or len(callers[call.site.test] | callers[""]) > 1
         for kind in call.possible:
+            if kind == "slow write" and not has_rival:
+                continue
             is_second = Aim(call.site, kind) in aims and _deserves_second_run(call, kind)
             aims[Aim(call.site, kind, is_second)] = None
     return list(aims)
@@ -63,10 +96,10 @@ def aims_of(calls: Sequence[Call]) -> list[Aim]:
 
 def _deserves_second_run(call: Call, kind: Kind) -> bool:
     """Return whether a fault is often harmless at a site's first call, which finds the stores empty."""
+    if call.process == ANONYMOUS:  # the save that prepares a key shares its site with those that change it
+        return True
     if kind == "refusal":  # a program that takes a failed read for a missing key is right the first time
         return "lost reply" not in call.possible
-    if kind == "lost reply":  # at the gateway, the save that prepares a key shares its site with those that change it
-        return not call.process
     return kind == "crash"
 
 
@@ -88,22 +121,30 @@ class Sweep:
         words = (Path(word).name for argument in command for word in argument.split()[:3])
         self._is_suite = any(map(_TEST_COMMAND.fullmatch, words)) or any(each.aim.site.test for each in self.trials)
 
-    def chosen(self, only: str | None) -> list[Trial]:
+    def chosen(self, only: str | None, kinds: Collection[str] = ORDER) -> list[Trial]:
         """Return the trials to run, in order. Raises ConfigError."""
-        trials = [each for each in self.trials if only in (None, each.id) and each.verdict is _NOT_RUN]
-        if only is not None and not trials:
+        if only is not None and not any(each.id == only and each.verdict is _NOT_RUN for each in self.trials):
             raise ConfigError(
                 f"the program has no run {only!r:.80}, perhaps because its lines have moved: sweep it without --only"
             )
         for each in self.trials:
             if only not in (None, each.id):
-                each.verdict = Verdict("not tested", "--only has chosen another run.")
+                each.verdict = _NOT_CHOSEN
+            elif each.aim.kind not in kinds:
+                each.verdict = _LEFT_OUT
+        trials = [each for each in self.trials if each.verdict is _NOT_RUN]
         return sorted(trials, key=lambda each: ORDER.index(each.aim.kind))
 
     def attempt(self, trial: Trial) -> None:
         """Give a trial its verdict."""
         began_s = time.monotonic()
-        run, verdict = self._run_and_classify(trial, trial.aim)
+        aim = trial.aim
+        is_held = any(call.site == aim.site and call.is_held_by(aim.kind) for call in self.baseline.calls())
+        if is_held:
+            aim = aim._replace(quiet_s=self._quiet_s)
+        run, verdict = self._run_and_classify(trial, aim)
+        if is_held and verdict.result in ("failed", "unclear") and self._fails_with_late_reply(run, aim):
+            verdict = MINDS_DELAY if aim.kind == "slow write" else _MINDS_LOSS
         if verdict.is_ambiguous:
             run, verdict = self._resolved(trial, run, verdict)
         if verdict.result == "stopped":
@@ -112,7 +153,9 @@ class Sweep:
             if again.doubt:
                 verdict = Verdict("unclear", again.doubt)
             elif again.exit_code != 0:
-                failed = Verdict("failed", f"It stopped. Started again on the same data, it {again.ending}.")
+                failed = Verdict(
+                    "failed", f"The program stopped at the fault. Started again on the same data, it {again.ending}."
+                )
                 verdict = failed if self._can_run_twice else _RUNS_ONCE
                 run = again
         if verdict.result in ("failed", "unclear") and self._control().exit_code != 0:
@@ -127,17 +170,31 @@ class Sweep:
         self._add_new_sites(run)
         return run, classify(run, self.baseline, is_suite=self._is_suite)
 
-    def _resolved(self, trial: Trial, run: Run, verdict: Verdict) -> tuple[Run, Verdict]:
-        """Repeat an ambiguous run with its error held back, for longer than the program pauses between calls."""
+    @cached_property
+    def _quiet_s(self) -> float:
+        """The silence after which the callers count as quiet. It is longer than the program's pauses between calls."""
         pauses_s = (later.at_s - earlier.at_s for earlier, later in pairwise(self.baseline.calls()))
-        quiet_s = min(QUIET_S_MIN + max(pauses_s, default=0), HOLD_S_MAX / 2)
-        held, second = self._run_and_classify(trial, trial.aim._replace(quiet_s=quiet_s))
+        return min(QUIET_S_MIN + max(pauses_s, default=0), HOLD_S_MAX / 2)
+
+    def _fails_with_late_reply(self, run: Run, aim: Aim) -> bool:
+        """Repeat a run whose write was held, and delay only the reply to that write."""
+        if run.doubt or not run.first(Hit):
+            return False
+        held = run.first(Held) or Held(HOLD_S_MAX)  # the program has ended without waiting for the write
+        control = self._runner.run(aim._replace(reply_delay_s=held.held_s + DELAY_MARGIN_S), Findings())
+        return control.exit_code != 0
+
+    def _resolved(self, trial: Trial, run: Run, verdict: Verdict) -> tuple[Run, Verdict]:
+        """Repeat an ambiguous run with its error held back until the other callers are quiet."""
+        held, second = self._run_and_classify(trial, trial.aim._replace(quiet_s=self._quiet_s))
         if held.exit_code != 0:
             return held, second
         # A program that gives up after this error would have done so again.
         if held.first(Delivery):
             return run, verdict
-        return run, Verdict("unclear", f"It {run.ending}, but a second run did not meet the fault.")
+        return run, Verdict(
+            "unclear", f"The program {run.ending}, but did not make this call when the run was repeated."
+        )
 
     def _control(self) -> Run:
         run = self._runner.run(None, Findings())

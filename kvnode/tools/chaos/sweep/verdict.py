@@ -8,6 +8,9 @@ A program may give up after an error, so a run that does not exit with 0 has not
 
 With several callers, a later call may come from a worker that knows nothing of the error. Such a run is *ambiguous*.
 It is repeated with the error held back until the other callers are quiet, so that what follows is a reaction to it.
+
+A slow write is no error, so it excuses nothing, unless the write then meets a conflict. But only a race is the
+program's fault. If the program merely does not wait long enough, the write has not been tested.
 """
 
 from __future__ import annotations
@@ -18,11 +21,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple, TypeVar
 
-from kvnode.testing.injection.aimed.trace import Aim, Call, Delivery, Event, Hit, SweepSite, Uncaught
+from kvnode.testing.injection.aimed.trace import Aim, Call, Delivery, Event, Held, Hit, SweepSite, Uncaught
 
 Result = Literal["passed", "stopped", "failed", "unclear", "not tested"]
 E = TypeVar("E")
 _KILLED: Final = 128 + signal.SIGKILL
+_POLLS_MIN: Final = 3
 
 
 @dataclass
@@ -65,6 +69,14 @@ class Verdict(NamedTuple):
     is_ambiguous: bool = False
 
 
+MINDS_DELAY: Final = Verdict(
+    "not tested",
+    "The program does not tolerate the write's delay itself, for example because it has a short timeout of its own."
+    " That is no race.",
+)
+_NOT_INJECTED: Final = Verdict("not tested", "The program did not make this call again, so the fault was not injected.")
+
+
 def lock_names(calls: Sequence[Call], baseline: Run) -> set[str]:
     """Return the keys that `calls` use like locks: without faults, a key that their site creates is deleted again."""
     creators: dict[str, SweepSite] = {}
@@ -83,17 +95,37 @@ def classify(run: Run, baseline: Run, *, is_suite: bool = False) -> Verdict:
     if run.doubt:
         return Verdict("unclear", run.doubt)
     if run.exit_code == 0:
-        return Verdict("passed") if hit else Verdict("not tested", "No call of its run could get the fault.")
+        return Verdict("passed") if hit else _NOT_INJECTED
     if hit is None or run.aim is None:
-        return Verdict("unclear", f"It {run.ending} without having met the fault.")
+        return Verdict("unclear", f"The program {run.ending} before the fault was injected.")
     is_crash = run.aim.kind == "crash"
     if is_crash and run.exit_code in (None, _KILLED) and not _has_stuck_replacement(run, hit):
         return Verdict("stopped")
+    is_held = hit.call.is_held_by(run.aim.kind)
+    if is_held and not _is_overtaken(run, hit):
+        return MINDS_DELAY
     if run.exit_code is None:
-        return Verdict("failed", f"It hangs: it {run.ending}.")
+        return Verdict("failed", f"The program hangs: it {run.ending}.")
+    if is_held and not run.first(Delivery):
+        return Verdict("failed", f"Other calls overtook the write, and the program then {run.ending}.")
     if run.aim.kind == "stale read":
-        return Verdict("failed", f"It {run.ending}. The read's level allows it to miss another client's last write.")
+        return Verdict(
+            "failed",
+            f"The read missed another client's last write, as its consistency level allows. The program {run.ending}.",
+        )
     return _after_error(run, baseline, hit, is_suite=is_suite)
+
+
+def _is_overtaken(run: Run, hit: Hit) -> bool:
+    """Return whether other callers did any work while a write was held. Polling for that very write is no work."""
+    held = run.first(Held)
+    if held is not None and held.is_cancelled:
+        return False
+    calls = run.calls(after=hit)
+    if held is not None:
+        del calls[len(calls) - len(run.calls(after=held)) :]
+    only_reads_key = all(call.name == hit.call.name and "lost reply" not in call.possible for call in calls)
+    return bool(calls) and not (only_reads_key and len(calls) >= _POLLS_MIN)
 
 
 def _has_stuck_replacement(run: Run, crash: Hit) -> bool:
@@ -126,14 +158,18 @@ def _after_error(run: Run, baseline: Run, hit: Hit, *, is_suite: bool) -> Verdic
     if delivery := run.first(Delivery):
         return _after_delivery(run, baseline, hit.call, delivery, is_suite=is_suite)
     if run.aim.kind != "lost lock":
-        return Verdict("failed", f"The reply was successful, but had the error for one of its items. It {run.ending}.")
+        return Verdict(
+            "failed",
+            "The bulk request succeeded, but one of its keys failed. Check the error of each item in the response."
+            f" The program {run.ending}.",
+        )
     if _further_work(run, baseline, hit.call, after=hit):
         return _went_on(run)
-    return Verdict("unclear", f"It {run.ending}, although none of its calls has failed.")
+    return Verdict("unclear", f"The program {run.ending}, although none of its calls had failed.")
 
 
 def _went_on(run: Run) -> Verdict:
-    return Verdict("failed", f"It went on after the fault, and {run.ending}.")
+    return Verdict("failed", f"The program went on after the fault, and then {run.ending}.")
 
 
 def _further_work(run: Run, baseline: Run, hit: Call, after: Event) -> list[Call]:
@@ -164,7 +200,7 @@ def _after_delivery(run: Run, baseline: Run, hit: Call, delivery: Delivery, *, i
     work = _further_work(run, baseline, hit, after=delivery)
     if not work:
         return Verdict("stopped")
-    has_one_caller = hit.process and {_caller(call) for call in run.calls()} == {_caller(hit)}
+    has_one_caller = hit.process and {call.caller for call in run.calls()} == {hit.caller}
     if has_one_caller:
         return _went_on(run)
     if not run.aim.quiet_s:
@@ -175,25 +211,29 @@ def _after_delivery(run: Run, baseline: Run, hit: Call, delivery: Delivery, *, i
     if is_suite and not hit.site.test:
         if any(surplus[call.site] and call.site in usual for call in work):
             return _went_on(run)
-        return Verdict("unclear", f"It {run.ending}, and its later calls may belong to other tests.")
+        return Verdict(
+            "unclear",
+            f"The program {run.ending}. The gateway cannot tell whether the calls after the fault came from the same"
+            " test. Sweep one test at a time.",
+        )
 
     later_sites = _sites_after(hit.site, baseline)
     bystanders = _bystanders(run, hit, delivery, run.aim.quiet_s)
-    if any(call.site in later_sites and call.site != bystanders.get(_caller(call)) for call in work):
+    if any(call.site in later_sites and call.site != bystanders.get(call.caller) for call in work):
         return _went_on(run)
-    work = [call for call in work if _caller(call) not in bystanders]
+    work = [call for call in work if call.caller not in bystanders]
     if not work:
         return Verdict("stopped")
-    if hit.process and any(_caller(call) == _caller(hit) for call in work):
+    if hit.process and any(call.caller == hit.caller for call in work):
         return _went_on(run)
     # A site that only an error leads to may undo the work. Other threads may have waited for the caller's mutex.
     if delivery.is_quiet and any(call.site in usual and (surplus[call.site] or not call.process) for call in work):
         return _went_on(run)
-    return Verdict("unclear", f"It {run.ending}, and its later calls may only clean up, or come from other workers.")
-
-
-def _caller(call: Call) -> tuple[int, ...]:
-    return call.process, *call.callers[:1]
+    return Verdict(
+        "unclear",
+        f"The program {run.ending}. The calls after the fault may have gone on with the work, or may only have"
+        " cleaned up or come from other workers.",
+    )
 
 
 def _sites_after(site: SweepSite, baseline: Run) -> set[SweepSite]:
@@ -205,7 +245,7 @@ def _sites_after(site: SweepSite, baseline: Run) -> set[SweepSite]:
 
 def _bystanders(run: Run, hit: Call, delivery: Delivery, quiet_s: float) -> dict[tuple[int, ...], SweepSite]:
     """Return the other callers that were still polling or waiting for a lock at the delivery, with their sites."""
-    last = {_caller(call): call for call in run.calls() if call.process and call.at_s < delivery.at_s}
-    last.pop(_caller(hit), None)
+    last = {call.caller: call for call in run.calls() if call.process and call.at_s < delivery.at_s}
+    last.pop(hit.caller, None)
     busy = (call for call in last.values() if call.site.method == "lock" or call.at_s > delivery.at_s - quiet_s)
-    return {_caller(call): call.site for call in busy}
+    return {call.caller: call.site for call in busy}
