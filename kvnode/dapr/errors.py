@@ -172,8 +172,8 @@ def no_store(store: str, app_id: str = "", *, has_stores: bool = False, call: Ca
     kind, adjective = (Kind.NOT_FOUND, "found") if has_stores else (Kind.NOT_CONFIGURED, "configured")
     store = store[:KEY_QUOTED_MAX]
     remedy = (
-        "use a store of this gateway, or add [stores.NAME] to the cluster file and run `kvnode apply`; a gateway with"
-        " component files needs one for the store"
+        "use a store of this gateway, or add [stores.NAME] to the cluster file and run `kvnode apply` (`kvnode chaos`"
+        " takes that file with --config instead); a gateway with component files needs one for the store"
     )
     if call in (Call.LOCK, Call.UNLOCK):
         return StateError(Kind.NO_LOCK_STORE, f"lock store {store} not found: {remedy}")

@@ -289,11 +289,13 @@ Advance = Callable[[int, str], None]
 
 
 @contextmanager
-def progress(title: str, total: int | None, done: int = 0) -> Iterator[Advance]:
+def progress(title: str, total: int | None, done: int = 0, *, estimates: bool = True) -> Iterator[Advance]:
     """A context manager that shows a progress bar on stderr, if stderr is a terminal.
 
     It yields a callback that takes the completed count and a status text. If `total` is None, the bar shows the text
     directly after the count. For example, 768 and "of 768 ranges" appear as "768 of 768 ranges".
+
+    The bar `estimates` the remaining time from the last 30 seconds, which is too short if the steps are slow.
     """
     if not is_terminal(sys.stderr):
         yield lambda done, words: None
@@ -301,7 +303,7 @@ def progress(title: str, total: int | None, done: int = 0) -> Iterator[Advance]:
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-    known = (MofNCompleteColumn(), TimeRemainingColumn())
+    known = (MofNCompleteColumn(), TimeRemainingColumn()) if estimates else (MofNCompleteColumn(),)
     counts = known if total is not None else (TextColumn("{task.completed:,}"),)
     words = TextColumn("{task.fields[words]}", markup=False)
     columns = (TextColumn("{task.description}", markup=False), BarColumn(20), *counts, words)

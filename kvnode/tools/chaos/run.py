@@ -176,10 +176,7 @@ def start_gateway(cluster: LocalCluster, plan: Plan, stack: ExitStack, tell: Cal
         return {}
     # A launcher such as `dapr run` sets only the ports, and Dapr's SDKs prefer the endpoints.
     also = "" if plan.http_port is None else ", and omit --http-port"
-    tell(
-        f"the program gets {', '.join(variables)} for the temporary gateway; to keep its own sidecar, set"
-        f" DAPR_HTTP_PORT before this command{also}"
-    )
+    tell(f"to keep your own Dapr sidecar, set DAPR_HTTP_PORT before this command{also}")
     return variables
 
 

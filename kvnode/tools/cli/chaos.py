@@ -337,7 +337,7 @@ def _sweep(
 
 def _sweep_exit_code(report: Report, *, fail_on_anomalies: bool) -> tuple[int, list[Section]]:
     """Return the exit code, and all findings with its cause first."""
-    from kvnode.tools.chaos.sweep.report import Section
+    from kvnode.tools.chaos.sweep.report import PASSED, Section
 
     problems = {
         VIOLATED: report.violations(),
@@ -347,7 +347,7 @@ def _sweep_exit_code(report: Report, *, fail_on_anomalies: bool) -> tuple[int, l
     }
     code = next((code for code, found in problems.items() if found), 0)
     sections = [each for found in problems.values() for each in found]
-    passed = Section(f"`{report.program}` passed the sweep. {report.summary()}", result="passed")
+    passed = Section(f"`{report.program}` passed the sweep. {report.summary()}", PASSED, result="passed")
     return code, [*(sections or [passed]), *([] if fail_on_anomalies else report.anomalies())]
 
 

@@ -37,13 +37,13 @@ def carry_out(runner: Runner, report: Report, *, only: str | None, keep_going: b
 
 def _attempt_all(sweep: Sweep, trials: Sequence[Trial], *, keep_going: bool) -> None:
     began_s = time.monotonic()
-    with output.progress("sweeping", len(trials)) as advance:
+    with output.progress("sweeping", len(trials), estimates=False) as advance:
         for done, trial in enumerate(trials):
-            advance(done, trial.aim.kind)
+            each_s = (time.monotonic() - began_s) / done if done else sweep.baseline.took_s
+            left = f"about {output.duration(each_s * (len(trials) - done))} left"
+            advance(done, f"{left}: {trial.aim.kind}")
             if not output.is_terminal(sys.stderr):
-                each_s = (time.monotonic() - began_s) / done if done else sweep.baseline.took_s
-                left = output.duration(each_s * (len(trials) - done))
-                output.notice(f"{done + 1:,} of {len(trials):,}, about {left} left: {condition(trial.aim)}")
+                output.notice(f"{done + 1:,} of {len(trials):,}, {left}: {condition(trial.aim)}")
             sweep.attempt(trial)
             advance(done + 1, "")
             has_failed = trial.verdict.result == "failed" or trial.findings.violations
@@ -52,14 +52,19 @@ def _attempt_all(sweep: Sweep, trials: Sequence[Trial], *, keep_going: bool) -> 
 
 
 def _obstacle(sweep: Sweep, runner: Runner, program: str) -> Section | None:
+    assert runner.first_report is not None
     if run := sweep.failed_without_fault:
-        reason = f"It {run.ending}."
+        reason = f"The program {run.ending}."
         if runner.runs > 1:
             reason += " Its first run passed, so it depends on chance, or on files or services that are not reset."
+        elif not run.calls():
+            reason = (
+                f"No call reached the temporary cluster: {why_no_calls(runner.first_report)}. If the program has stores"
+                f" of its own, pass their cluster file with --config. {reason}"
+            )
         return Section(f"`{program}` fails without any fault.", reason, run.output)
     if sweep.baseline.doubt:
         return Section(f"The sweep cannot test `{program}`.", sweep.baseline.doubt, sweep.baseline.output)
-    assert runner.first_report is not None
     if not any(each.is_injected for each in sweep.trials):
         if not sweep.trials:
             remedy = why_no_calls(runner.first_report)
@@ -87,6 +92,8 @@ def show(report: Report, sections: Sequence[Section], *, err: bool) -> None:
 
     for section in sections:
         say(section.headline, _COLOURS[section.result])
+        if section.source:
+            output.echo(f"    {section.source}", err=err)
         if section.reason:
             say(section.reason + (" Its last lines:" if section.output else ""))
         for line in section.output:
@@ -97,6 +104,9 @@ def show(report: Report, sections: Sequence[Section], *, err: bool) -> None:
     if report.trials:
         if sections[0].result != "passed":  # that headline has the counts
             say(report.summary())
-        output.echo((output.plain_table if err else output.table)(*report.table()), err=err)
+        # Hundreds of rows without a result would push the headline off the screen. The page has them.
+        headings, rows = report.table(with_skipped=False)
+        if rows:
+            output.echo((output.plain_table if err else output.table)(headings, rows), err=err)
         for note in report.notes():
             say(note)

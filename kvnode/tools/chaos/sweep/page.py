@@ -28,6 +28,8 @@ def document(report: Report, sections: Sequence[Section]) -> str:
 def _parts(report: Report, sections: Sequence[Section]) -> Iterator[str]:
     for section in sections:
         yield f'<p class="headline {_CLASSES[section.result]}">{_with_code(section.headline)}</p>'
+        if section.source:
+            yield f"<pre>{escape(section.source)}</pre>"
         yield f"<p>{escape(section.reason)}{' Its last lines:' if section.output else ''}</p>"
         if section.output:
             yield "<pre>" + "\n".join(map(escape, section.output)) + "</pre>"

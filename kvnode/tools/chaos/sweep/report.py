@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import linecache
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -13,10 +14,16 @@ from kvnode.faults.sites import shown
 from kvnode.testing.injection.aimed.trace import Aim, SweepSite
 from kvnode.tools.admin.output import counted
 from kvnode.tools.chaos.sweep.runner import Findings
+from kvnode.tools.chaos.sweep.streams import LINE_CHARS_MAX
 from kvnode.tools.chaos.sweep.trials import ORDER, Trial
 from kvnode.tools.chaos.sweep.verdict import Result
+from kvnode.util.sanitize import sanitize_line
 
-LEGEND: Final = "A run has stopped if the program gave up or was killed, and then passed on the same data."
+LEGEND: Final = '"Stopped" is fine: the program gave up or was killed, and a second run on the same data passed.'
+PASSED: Final = (
+    "This verdict rests on the program's exit code. It means something only if the program checks its own data, and"
+    " exits with an error if the data is wrong."
+)
 _SCRIPTS: Final = (".py", ".js", ".mjs", ".cjs", ".ts", ".sh", ".rb", ".go", ".php", ".pl", ".java", ".jar")
 _WORST_FIRST: Final = ("failed", "unclear", "not tested", "stopped", "passed")
 _CONDITIONS: Final[dict[Kind, str]] = {
@@ -35,6 +42,13 @@ def condition(aim: Aim) -> str:
     return _CONDITIONS[aim.kind].format(call=f"the second {aim.site}" if aim.is_second else aim.site)
 
 
+def source_of(site: SweepSite) -> str:
+    """Return the program's line, as in "shop.py:26: cache.add(key, 1)". A site of the gateway has none."""
+    file, _, number = site.line.rpartition(":")
+    text = linecache.getline(file, int(number)).strip() if number.isdecimal() else ""
+    return text and f"{shown(site.line)}: {sanitize_line(text[:LINE_CHARS_MAX])}"
+
+
 def program_name(command: Sequence[str]) -> str:
     """Return the script or module that a command runs, or else its first word."""
     if len(command) > 2 and command[1] == "-m":
@@ -51,6 +65,8 @@ class Section(NamedTuple):
     output: Sequence[str] = ()
     command: str = ""
     result: Result = "unclear"
+    source: str = ""
+    """The line that made the call. It may name another method than the headline, such as a framework's."""
 
 
 @dataclass
@@ -83,6 +99,7 @@ class Report:
                 each.output,
                 self.command_for(each.id),
                 result,
+                source_of(each.aim.site),
             )
             for each in self.trials
             if each.verdict.result == result
@@ -132,11 +149,13 @@ class Report:
             sites[each.aim.site].append(each)
         return sites
 
-    def table(self) -> tuple[list[str], list[list[str]]]:
+    def table(self, *, with_skipped: bool = True) -> tuple[list[str], list[list[str]]]:
         """Return the headings and rows. A site's first and second call share a cell, which has the worse result."""
         kinds = [kind for kind in ORDER if any(each.aim.kind == kind for each in self.trials)]
         rows = []
         for site, trials in self._by_site().items():
+            if not with_skipped and all(each.is_skipped for each in trials):
+                continue
             cells = ([each.verdict.result for each in trials if each.aim.kind == kind] for kind in kinds)
             rows.append([str(site), *(min(results, key=_WORST_FIRST.index, default="-") for results in cells)])
         return ["site", *kinds], rows
