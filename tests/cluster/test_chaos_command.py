@@ -45,14 +45,18 @@ def chaos(directory, *arguments):
     return report
 
 
-def code_after_stop(*command):
-    """Stop the command once it has printed something, and return the result of `Program.stop`."""
+def stopped(*command):
+    """Stop the command once it has printed something. Return its exit code, and whether its result is unknown."""
     ready, stdout = os.pipe()
     with open(ready, "rb") as output:
         program = Program(command, os.environ, -1, stdout)
         os.close(stdout)
         assert output.read(1)
-        return program.stop()
+        return program.stop(), program.is_result_unknown
+
+
+def code_after_stop(*command):
+    return stopped(*command)[0]
 
 
 def test_an_endless_program_is_stopped_and_its_race_is_reported_with_its_line(tmp_path, monkeypatch):
@@ -182,7 +186,7 @@ def test_a_stopped_program_has_an_exit_code_only_if_it_chooses_one(trap, code):
     ],
 )
 def test_the_only_child_of_a_killed_launcher_takes_its_place(launcher, trap, code, is_unknown, capfd):
-    assert code_after_stop("sh", "-c", launcher, f"trap '{trap}' TERM; sleep 600 & echo; wait") == code
+    assert stopped("sh", "-c", launcher, f"trap '{trap}' TERM; sleep 600 & echo; wait") == (code, is_unknown)
     assert ("result is unknown" in capfd.readouterr().err) == is_unknown
 
 
@@ -329,15 +333,13 @@ def test_the_variables_of_another_sidecar_stay_with_a_warning(tmp_path, monkeypa
     done = kvnode("chaos", *CALLS, "--", "sh", "-c", "echo $DAPR_HTTP_PORT $DAPR_HTTP_ENDPOINT", cwd=tmp_path)
     assert done.stdout == "1\n"
     assert "calls to that sidecar are real" in done.stderr
-    assert "temporary gateway" not in done.stderr
+    assert "to keep your own" not in done.stderr
 
 
-def test_one_line_names_the_variables_that_were_set_and_how_to_keep_a_sidecar(tmp_path):
-    done = kvnode("chaos", *CALLS, "--", "sh", "-c", "env | grep -o '^DAPR_[A-Z_]*'", cwd=tmp_path)
-    [line] = [line for line in done.stderr.splitlines() if "temporary gateway" in line]
-    fact, remedy = line.split("; ")
-    assert set(re.findall(r"DAPR_\w+", fact)) == set(done.stdout.split())
-    assert remedy == "to keep its own sidecar, set DAPR_HTTP_PORT before this command"
+def test_one_clause_says_how_to_keep_a_sidecar(tmp_path):
+    done = kvnode("chaos", *CALLS, "--", "true", cwd=tmp_path)
+    [line] = [line for line in done.stderr.splitlines() if "sidecar" in line]
+    assert line == "kvnode: to keep your own Dapr sidecar, set DAPR_HTTP_PORT before this command"
 
 
 def test_a_port_that_is_taken_is_refused(tmp_path):

@@ -13,6 +13,7 @@ from support.real_clusters import kvnode
 
 import kvclient.sync
 from kvnode import LocalCluster
+from kvnode.testing.injection.aimed.trace import HOLD_S_MAX
 from kvnode.tools.chaos.run import Plan
 from kvnode.tools.chaos.sweep.runner import CutShortError, Findings, started
 from kvnode.tools.chaos.sweep.trials import Sweep
@@ -81,8 +82,9 @@ def test_the_command_names_the_fault_and_repeats_its_run_with_the_same_stdin(tmp
     done = kvnode("chaos", "--sweep", "--nodes=1", "--", sys.executable, "shop.py", stdin=b"tea\n", cwd=tmp_path)
     assert done.returncode == 6, done.stdout + done.stderr
     assert "only the temporary cluster is reset" in done.stderr.splitlines()[0]
-    headline, _, last_line, repeat, *_ = done.stdout.splitlines()
+    headline, line, _, last_line, repeat, *_ = done.stdout.splitlines()
     assert headline == "`shop.py` fails if the reply to `incr` at shop.py:4 is lost."
+    assert line == '    shop.py:4: count = kv.incr("charges").value'
     assert last_line == "    <b>charged 2"
     assert "&lt;b&gt;charged 2" in (tmp_path / "kvnode-chaos.html").read_text()
 
@@ -172,6 +174,80 @@ def test_an_error_of_the_gateway_excuses_a_failure_unless_it_is_an_items(sweep_o
     sweep = sweep_of(GATEWAY + calls)
     assert attempt(sweep, "refusal", "(tea)").verdict.result == "stopped"
     assert attempt(sweep, "refusal", "(milk)").verdict.result == "failed"
+
+
+# Ada's worker begins. Bob's begins when her write has the fault, or else when she is done, whatever the machine's speed.
+TWO_WORKERS = """
+import threading, time
+from pathlib import Path
+DUE = Path(os.environ["KVNODE_RECORDING"].split(os.pathsep)[0], "due")
+def race(work):
+    ada = threading.Thread(target=work, args=["ada"])
+    ada.start()
+    while ada.is_alive() and DUE.exists():
+        time.sleep(0.01)
+    work("bob")
+    ada.join()
+"""
+
+
+@pytest.mark.parametrize(("create", "result"), [(False, "failed"), (True, "passed")])
+def test_a_slow_write_lets_two_workers_take_one_seat(sweep_of, create, result):
+    source = f"""
+        winners = []
+        def book(guest):
+            if kv.get("seat", consistency="strong") is None:
+                kv.put("seat", guest, create={create}, consistency="strong")
+                winners.append(guest)
+        race(book)
+        sys.exit(len(winners) != 1)
+    """
+    sweep = sweep_of(TWO_WORKERS + dedent(source))
+    if not create:
+        sweep._quiet_s = HOLD_S_MAX  # leaves Bob as much time as a sweep can
+    assert attempt(sweep, "slow write").verdict.result == result
+
+
+def test_a_dapr_lock_ends_while_its_holders_save_is_held_and_no_other_key_does(sweep_of):
+    source = """
+        import json
+        def post(url, body):
+            return json.loads(urlopen(url, json.dumps(body).encode()).read() or "null")
+        def lock(verb, name, owner):
+            url = f"{os.environ['DAPR_HTTP_ENDPOINT']}/v1.0-alpha1/{verb}/statestore"
+            return post(url, {"resourceId": name, "lockOwner": owner, "expiryInSeconds": 600})
+        lock("lock", "leader", "main")
+        lock("lock", "account", "ada")
+        post(STATE, [{"key": "deposits", "value": 1, "metadata": {"ttlInSeconds": "600"}}])
+        print(lock("unlock", "account", "ada"), lock("unlock", "leader", "main"))
+        print(urlopen(STATE + "/deposits?consistency=strong").read())
+    """
+    sweep = sweep_of(GATEWAY + dedent(source))
+    assert [each.aim.site.line for each in sweep.trials if each.aim.kind == "lost lock"] == [
+        "POST /v1.0/state (deposits)"
+    ]
+    assert attempt(sweep, "lost lock").output == ["{'status': 1} {'status': 0}", "b'1'"]
+
+
+def test_a_subtest_of_pytest_that_dies_of_the_error_has_stopped(sweep_of, monkeypatch):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    source = """
+        def test_prices(subtests):
+            for product in ("tea", "milk"):
+                with subtests.test(product):
+                    kv.put(product, 3)
+    """
+    assert attempt(sweep_of(source, "-m", "pytest"), "refusal").verdict.result == "stopped"
+
+
+def test_no_verdict_depends_on_the_programs_output(sweep_of):
+    source = """
+        import signal
+        print("the result is unknown")
+        kv.put("heartbeat", 1)
+        signal.pause()
+    """
+    assert not sweep_of(source, duration_s=0.1).baseline.doubt
 
 
 @pytest.mark.parametrize("module", ["pytest", "unittest"])

@@ -17,8 +17,8 @@ But a framework can turn the error into a result, and a test then fails its asse
     response = client.put("/names/7")    # the service gets the error, and answers 503
     assert response.status_code == 200
 
-No list of frameworks is needed to recognize this. The functions of installed packages that were in progress at the fault
-have ended since, and their variables still hold the response, or the exception that they have caught.
+No list of frameworks is needed to recognize this. The functions of installed packages that were in progress at the
+fault have ended since, and their variables still hold the response, or the exception that they have caught.
 """
 
 from __future__ import annotations

@@ -6,15 +6,19 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from kvnode.testing.injection.aimed.trace import Aim, Call, Delivery, Hit, SweepSite, Uncaught
-from kvnode.tools.chaos.sweep import runner
-from kvnode.tools.chaos.sweep.trials import aims_of
-from kvnode.tools.chaos.sweep.verdict import Run, classify
+from kvnode.testing.injection.aimed.trace import Aim, Call, Delivery, Held, Hit, SweepSite, Uncaught
+from kvnode.tools.chaos.sweep import command, runner
+from kvnode.tools.chaos.sweep.report import Report, Section
+from kvnode.tools.chaos.sweep.trials import Sweep, Trial, aims_of
+from kvnode.tools.chaos.sweep.verdict import Run, Verdict, classify
 from kvnode.tools.cli.chaos import chaos
 
 
-def call(method, *, thread=1, process=7, at_s=20, **fields):
-    return Call(at_s, SweepSite(f"shop.py:{method}", method), "key", process, (thread,), **fields)
+WRITE = ("lost reply", "slow write")
+
+
+def call(method, *, thread=1, process=7, at_s=20, test="", **fields):
+    return Call(at_s, SweepSite(f"shop.py:{method}", method, test=test), "key", process, (thread,), **fields)
 
 
 def verdict(*later, kind="refusal", exit_code=1, process=7, earlier=(), quiet_s=1, is_quiet=True, is_suite=False):
@@ -25,16 +29,42 @@ def verdict(*later, kind="refusal", exit_code=1, process=7, earlier=(), quiet_s=
     return classify(Run(Aim(hit.site, kind, quiet_s=quiet_s), events, exit_code), baseline, is_suite=is_suite)
 
 
+def after_held_write(*later, kind="slow write", process=7):
+    """Classify a program whose put was held, and which has exited with 1."""
+    hit = call("put", process=process, at_s=0, possible=WRITE)
+    baseline = Run(None, [hit, call("get", process=process)], exit_code=0)
+    return classify(Run(Aim(hit.site, kind, quiet_s=1), [hit, Hit(hit), *later], exit_code=1), baseline)
+
+
+def in_a_test(*later):
+    """Classify a test whose put was refused."""
+    hit = call("put", test="test_prices")
+    events = [hit, Hit(hit), Delivery(20), *later]
+    return classify(Run(Aim(hit.site, "refusal"), events, exit_code=1), Run(None, [hit], exit_code=0), is_suite=True)
+
+
+RIVAL = call("put", thread=2, possible=WRITE)
 CASES = {
+    "a rival overtakes its write": (after_held_write(RIVAL, Held(1)), "failed"),
+    "a rival overtakes it without the lock": (after_held_write(RIVAL, Held(1), kind="lost lock", process=0), "failed"),
+    "a rival reads before its write": (after_held_write(call("get", thread=2), Held(1)), "failed"),
+    "nobody overtakes its write": (after_held_write(Held(1), RIVAL), "not tested"),
+    "it cancels its slow write": (after_held_write(RIVAL, Held(0, is_cancelled=True)), "not tested"),
+    "a thread polls for its slow write": (after_held_write(*[call("get", thread=2)] * 3, Held(1)), "not tested"),
+    "it gives up after a conflict": (after_held_write(RIVAL, Delivery(21, True), Held(1)), "stopped"),
+    "it ignores a conflict": (after_held_write(RIVAL, Delivery(21, True), Held(1), call("get")), "failed"),
+    "the next subtest begins": (in_a_test(Uncaught("nothing"), call("put", test="test_prices")), "stopped"),
+    "its test retries": (in_a_test(call("put", test="test_prices"), Uncaught("nothing")), "failed"),
+    "its service answers 404": (in_a_test(Uncaught("unclear")), "unclear"),
     "it gives up": (verdict(), "stopped"),
     "it deletes": (verdict(call("delete", is_delete=True)), "stopped"),
     "its handler writes": (verdict(call("put", is_cleanup=True)), "stopped"),
     "its handler retries": (verdict(call("incr", is_cleanup=True)), "failed"),
     "it goes on": (verdict(call("get")), "failed"),
-    "a pool raises the error later": (verdict(call("incr"), Uncaught(is_injected=True)), "stopped"),
-    "a daemon thread outlives it": (verdict(Uncaught(is_injected=True), call("get", thread=2)), "stopped"),
-    "it swallows the error and asserts": (verdict(Uncaught(is_injected=False)), "failed"),
-    "the parent of its dead child checks": (verdict(Uncaught(is_injected=True), call("get", process=8)), "failed"),
+    "a pool raises the error later": (verdict(call("incr"), Uncaught("gave up")), "stopped"),
+    "a daemon thread outlives it": (verdict(Uncaught("gave up"), call("get", thread=2)), "stopped"),
+    "it swallows the error and asserts": (verdict(Uncaught("went on")), "failed"),
+    "the parent of its dead child checks": (verdict(Uncaught("gave up"), call("get", process=8)), "failed"),
     "the child's replacement spins": (
         verdict(call("lock", process=8), call("lock", process=8, at_s=50), kind="crash", exit_code=None),
         "failed",
@@ -78,14 +108,79 @@ def test_only_faults_that_need_earlier_data_also_go_to_a_sites_second_call():
         call("put", possible=("refusal", "lost reply"), process=0),
     ]
     seconds = [(aim.site.method, aim.kind) for aim in aims_of(calls * 3) if aim.is_second]
-    assert seconds == [("incr", "crash"), ("get", "refusal"), ("put", "lost reply")]
+    assert seconds == [("incr", "crash"), ("get", "refusal"), ("put", "refusal"), ("put", "lost reply")]
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "is_slow"),
+    [
+        ({}, {}, False),
+        ({}, {"thread": 2}, True),
+        ({}, {"process": 8}, True),
+        ({"process": 0}, {"process": 0}, True),
+        ({"test": "test_tea"}, {"test": "test_milk", "thread": 2}, False),
+    ],
+)
+def test_a_write_is_slow_only_if_it_may_have_a_rival(own, other, is_slow):
+    aims = aims_of([call("put", possible=WRITE, **own), call("get", **other)])
+    assert any(aim.kind == "slow write" for aim in aims) == is_slow
+
+
+class RacingProgram:
+    """Stands for a `Runner` whose program fails if its put is overtaken."""
+
+    def __init__(self, timeout_s):
+        self._timeout_s = timeout_s
+
+    def run(self, aim, findings):
+        put = call("put", possible=WRITE)
+        if aim is None:
+            return Run(aim, [put, RIVAL], exit_code=0)
+        if aim.reply_delay_s:
+            return Run(aim, [put, Hit(put), RIVAL], exit_code=int(aim.reply_delay_s > self._timeout_s))
+        return Run(aim, [put, Hit(put), RIVAL, Held(1.5)], exit_code=1)
+
+
+@pytest.mark.parametrize(("timeout_s", "result"), [(5, "failed"), (1.5, "not tested")])
+def test_a_slow_write_fails_only_a_program_that_tolerates_a_late_reply(timeout_s, result):
+    sweep = Sweep(RacingProgram(timeout_s), ["shop"])
+    [trial] = sweep.chosen(only=None, kinds=["slow write"])
+    sweep.attempt(trial)
+    assert trial.verdict.result == result
+
+
+def test_a_fault_that_the_command_leaves_out_is_reported_as_not_tested():
+    sweep = Sweep(RacingProgram(5), ["shop"])
+    assert [each.aim.kind for each in sweep.chosen(only=None, kinds=["lost reply"])] == ["lost reply"]
+    assert "Not tested (1): --faults leaves this fault out." in Report("shop", str, sweep.trials).notes()
+
+
+def test_the_printed_report_shows_the_programs_line_and_omits_rows_without_a_result(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "shop.py").write_text("if new:\n    cache.add(key, 1)\n")
+    failed = Trial(Aim(SweepSite(f"{tmp_path}/shop.py:2", "put"), "refusal"), Verdict("failed"))
+    report = Report("shop.py", str, [failed, Trial(Aim(SweepSite("other.py:9", "get"), "refusal"))])
+    command.show(report, [*report.failures(), Section("The sweep was interrupted.")], err=False)
+    printed = capsys.readouterr().out
+    assert printed.splitlines()[1] == "    shop.py:2: cache.add(key, 1)"
+    assert "other.py" not in printed
+    assert "Not tested (1)" in printed
+
+
+def test_a_first_run_that_fails_without_any_call_is_told_where_the_cluster_is(monkeypatch):
+    monkeypatch.setattr(command, "why_no_calls", lambda report: "let the program connect to KVNODE_URL")
+    sweep = SimpleNamespace(failed_without_fault=Run(None, [], exit_code=1))
+    reason = command._obstacle(sweep, SimpleNamespace(runs=1, first_report=object()), "shop.py").reason
+    assert reason.startswith("No call reached the temporary cluster: let the program connect to KVNODE_URL.")
+    assert "--config" in reason
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
         ("--sweep --seed 0 true", "does not take --seed"),
-        ("--sweep --faults all true", "does not take --faults"),
+        ("--sweep --http-port 1 --faults all true", "choose from lost reply, refusal, stale read, slow write"),
+        ("--faults 'slow write' true", "does not take 'slow write'"),
         ("--sweep --repeat true", "does not take --repeat"),
         ("--sweep --allow-unchecked listings true", "does not take --allow-unchecked"),
         ("--sweep", "needs a program"),

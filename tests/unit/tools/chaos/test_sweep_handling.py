@@ -1,0 +1,113 @@
+"""What the exception that ends a test shows about an injected error. The tests run in this process, without nodes."""
+
+import asyncio
+import contextlib
+import unittest
+from types import SimpleNamespace
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from kvclient import KvError, NotConnected
+from kvnode.testing.injection.aimed import handling, runners
+from kvnode.testing.injection.disturbance import CAUSE
+
+
+@pytest.fixture
+def program(monkeypatch):
+    """A program whose `call` gets the fault, and whose `run` returns what the trace learns from a unittest test."""
+    events = []
+    all_frames = runners.main_frames
+
+    def own_frames():
+        for module, frame in all_frames():
+            if frame.f_code is run.__code__:  # the frames beyond it would lead to pytest
+                return
+            yield module, frame
+
+    def call():
+        handling.report_uncaught(SimpleNamespace(add=events.append))
+        raise NotConnected(CAUSE)
+
+    def swallow():
+        with contextlib.suppress(KvError):
+            call()
+
+    def run(body):
+        type("Test", (unittest.TestCase,), {"runTest": body})().run(unittest.TestResult())
+        return [each.meaning for each in events]
+
+    monkeypatch.setattr(runners, "main_frames", own_frames)
+    return SimpleNamespace(call=call, swallow=swallow, run=run)
+
+
+@pytest.mark.parametrize(("name", "meaning"), [("call", "gave up"), ("swallow", "went on")])
+def test_only_the_first_subtest_that_fails_counts(program, name, meaning):
+    def body(test):
+        with test.subTest("tea"):
+            getattr(program, name)()
+        with test.subTest("milk"):
+            test.fail("the tea has no price")
+
+    assert program.run(body) == [meaning]
+
+
+@pytest.mark.parametrize(("name", "meaning"), [("call", "nothing"), ("swallow", "went on")])
+def test_a_click_command_goes_on_only_if_it_swallows_the_error(program, name, meaning):
+    @click.command()
+    def order():
+        getattr(program, name)()
+        raise AssertionError("the order is missing")
+
+    assert program.run(lambda test: test.assertEqual(CliRunner().invoke(order).exit_code, 0)) == [meaning]
+
+
+@pytest.mark.slow
+def test_a_program_that_swallows_the_error_behind_djangos_cache_goes_on(program):
+    base = pytest.importorskip("django.core.cache.backends.base")
+
+    class Cache(base.BaseCache):
+        def get(self, key, default=None, version=None):
+            program.call()
+
+    def body(test):
+        with contextlib.suppress(KvError):
+            Cache({}).get_or_set("price", 3)
+        test.fail("the price is missing")
+
+    assert program.run(body) == ["went on"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("in_own_task", [False, True])
+@pytest.mark.parametrize(("status", "meaning"), [(503, "nothing"), (404, "unclear"), (200, "went on")])
+def test_the_status_shows_whether_a_service_has_reported_the_error(program, status, meaning, in_own_task):
+    httpx = pytest.importorskip("httpx")
+
+    async def save():
+        program.swallow()
+
+    async def app(scope, receive, send):
+        await (asyncio.create_task(save()) if in_own_task else save())
+        await send({"type": "http.response.start", "status": status})
+        await send({"type": "http.response.body"})
+
+    async def rename():
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:
+            return await client.put("http://shop/names/7")
+
+    assert program.run(lambda test: test.assertEqual(asyncio.run(rename()).text, "ada")) == [meaning]
+
+
+def test_an_async_teardown_cleans_up():
+    seen = []
+
+    class Orders(unittest.IsolatedAsyncioTestCase):
+        async def runTest(self):  # noqa: N802
+            seen.append(runners.current_test().is_teardown)
+
+        asyncTearDown = runTest  # noqa: N815
+
+    Orders().run(unittest.TestResult())
+    assert seen == [False, True]
