@@ -1,15 +1,17 @@
 """`kvnode chaos --sweep` on real nodes. Most tests share a cluster, and try only one fault."""
 
 import json
+import re
 import shlex
 import sys
 import threading
 from dataclasses import replace
 from math import inf
+from pathlib import Path
 from textwrap import dedent
 
 import pytest
-from support.real_clusters import kvnode
+from support.real_clusters import ROOT, kvnode
 
 import kvclient.sync
 from kvnode import LocalCluster
@@ -94,6 +96,24 @@ def test_the_command_names_the_fault_and_repeats_its_run_with_the_same_stdin(tmp
     assert {each["result"] for each in report["sites"][1]["faults"]} == {"not tested"}  # the `except` branch
 
 
+def sweep_of_the_guide(runner, name, *arguments):
+    """Write a program of the guide to the current directory, and begin its sweep."""
+    guide = (ROOT / "docs/how-to/test-your-program.md").read_text()
+    Path(name).write_text(re.search(f"```python\n(# {name}\n.*?)```", guide, re.DOTALL)[1])
+    plan = replace(runner.plan, command=[sys.executable, *arguments, name])
+    return Sweep(replace(runner, plan=plan), plan.command)
+
+
+def test_the_programs_of_the_guide_have_the_results_that_it_describes(runner, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    sweep = sweep_of_the_guide(runner, "charge.py")
+    assert attempt(sweep, "refusal", "charge.py:10").verdict.result == "passed"
+    assert attempt(sweep, "refusal", "charge.py:13").verdict.result == "stopped"
+    assert attempt(sweep, "lost reply", "charge.py:10").verdict.result == "failed"
+    assert attempt(sweep_of_the_guide(runner, "test_seats.py", "-m", "pytest"), "lost reply").verdict.result == "passed"
+
+
 def test_a_program_that_only_cleans_up_has_stopped_and_runs_again_without_its_locks(sweep_of):
     sweep = sweep_of("""
         kv.put("own lock", 1, create=True, ttl=600)
@@ -176,7 +196,7 @@ def test_an_error_of_the_gateway_excuses_a_failure_unless_it_is_an_items(sweep_o
     assert attempt(sweep, "refusal", "(milk)").verdict.result == "failed"
 
 
-# Ada's worker begins. Bob's begins when her write has the fault, or else when she is done, whatever the machine's speed.
+# Bob's worker begins when Ada's write has got the fault, or else when she is done, whatever the machine's speed.
 TWO_WORKERS = """
 import threading, time
 from pathlib import Path

@@ -60,7 +60,10 @@ def test_a_click_command_goes_on_only_if_it_swallows_the_error(program, name, me
         getattr(program, name)()
         raise AssertionError("the order is missing")
 
-    assert program.run(lambda test: test.assertEqual(CliRunner().invoke(order).exit_code, 0)) == [meaning]
+    def body(test):
+        assert CliRunner().invoke(order).exit_code == 0
+
+    assert program.run(body) == [meaning]
 
 
 @pytest.mark.slow
@@ -97,7 +100,10 @@ def test_the_status_shows_whether_a_service_has_reported_the_error(program, stat
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:
             return await client.put("http://shop/names/7")
 
-    assert program.run(lambda test: test.assertEqual(asyncio.run(rename()).text, "ada")) == [meaning]
+    def body(test):
+        assert asyncio.run(rename()).text == "ada"
+
+    assert program.run(body) == [meaning]
 
 
 def test_an_async_teardown_cleans_up():
@@ -107,7 +113,7 @@ def test_an_async_teardown_cleans_up():
         async def runTest(self):  # noqa: N802
             seen.append(runners.current_test().is_teardown)
 
-        asyncTearDown = runTest  # noqa: N815
+        asyncTearDown = runTest
 
     Orders().run(unittest.TestResult())
     assert seen == [False, True]

@@ -13,7 +13,6 @@ from kvnode.tools.chaos.sweep.trials import Sweep, Trial, aims_of
 from kvnode.tools.chaos.sweep.verdict import Run, Verdict, classify
 from kvnode.tools.cli.chaos import chaos
 
-
 WRITE = ("lost reply", "slow write")
 
 
