@@ -204,11 +204,14 @@ def _site(frames: Iterable[FrameType]) -> str:
     return fallback
 
 
-def package_frames(running: Iterable[FrameType]) -> list[FrameType]:
-    """Return the frames of installed packages that are in progress, among `running` and in this thread's tasks."""
-    tasks = asyncio.all_tasks() if _current_task() else ()
-    frames = [*running, *(frame for task in tasks for frame in _suspended(task))]
-    return [frame for frame in frames if _source(frame.f_code.co_filename)[1]]
+def package_frames(stack: list[FrameType]) -> list[FrameType]:
+    """Return the frames of installed packages in a thread's stack, and in the tasks of its event loop or ours."""
+    owners = [frame.f_locals.get("self") for frame in stack if frame.f_code.co_name == "run_forever"]
+    if task := _current_task():  # a compiled loop, such as uvloop's, has no frame
+        owners.append(task.get_loop())
+    loops = {each for each in owners if isinstance(each, asyncio.AbstractEventLoop)}
+    suspended = [frame for loop in loops for task in asyncio.all_tasks(loop) for frame in _suspended(task)]
+    return [frame for frame in stack + suspended if _source(frame.f_code.co_filename)[1]]
 
 
 @lru_cache(maxsize=4096)

@@ -88,7 +88,7 @@ def mark(error: BaseException) -> None:
 
 def report_uncaught(trace: Trace) -> None:
     """Let the trace know later which exception has ended this test or process. Call this when the fault happens."""
-    packages = callers.package_frames(frame for _, frame in runners.main_frames())
+    packages = callers.package_frames([frame for _, frame in runners.main_frames()])
     is_main_thread = stack().is_main_thread
 
     def report(error: BaseException | None) -> None:

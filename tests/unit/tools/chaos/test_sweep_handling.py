@@ -83,16 +83,23 @@ def test_a_program_that_swallows_the_error_behind_djangos_cache_goes_on(program)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("in_own_task", [False, True])
+@pytest.mark.parametrize("place", ["request", "task", "thread"])
 @pytest.mark.parametrize(("status", "meaning"), [(503, "nothing"), (404, "unclear"), (200, "went on")])
-def test_the_status_shows_whether_a_service_has_reported_the_error(program, status, meaning, in_own_task):
+def test_the_status_shows_whether_a_service_has_reported_the_error(program, status, meaning, place):
     httpx = pytest.importorskip("httpx")
 
     async def save():
         program.swallow()
 
+    def save_in_thread(loop):
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result()  # the request's task is now suspended
+        program.swallow()
+
     async def app(scope, receive, send):
-        await (asyncio.create_task(save()) if in_own_task else save())
+        if place == "thread":
+            await asyncio.to_thread(save_in_thread, asyncio.get_running_loop())
+        else:
+            await (asyncio.create_task(save()) if place == "task" else save())
         await send({"type": "http.response.start", "status": status})
         await send({"type": "http.response.body"})
 
