@@ -24,7 +24,7 @@ from kvclient import ConfigError
 from kvnode.faults.injections import Kind
 from kvnode.testing.injection.aimed.trace import ANONYMOUS, HOLD_S_MAX, Aim, Call, Delivery, Held, Hit
 from kvnode.tools.chaos.sweep.runner import Findings, Runner
-from kvnode.tools.chaos.sweep.verdict import MINDS_DELAY, Run, Verdict, classify
+from kvnode.tools.chaos.sweep.verdict import NO_RACE, Run, Verdict, classify
 
 ORDER: Final[tuple[Kind, ...]] = (
     "lost reply",
@@ -42,9 +42,6 @@ DELAY_MARGIN_S: Final = 0.2
 _TEST_COMMAND: Final = re.compile(r"pytest|unittest|jest|vitest|mocha|rspec|(--)?test")
 _NOT_RUN: Final = Verdict("not tested", "The sweep ended earlier. --keep-going continues after a failure.")
 _NOT_IN_BASELINE: Final = Verdict("not tested", "The program makes this call only after another fault.")
-_MINDS_LOSS: Final = Verdict(
-    "not tested", "The program also fails if the write is applied before the lock is lost, so it shows no race."
-)
 _NOT_CHOSEN: Final = Verdict("not tested", "--only has chosen another run.")
 _LEFT_OUT: Final = Verdict("not tested", "--faults leaves this fault out.")
 _LATE: Final = Verdict("not tested", "The call comes after SIGTERM, when the faults have ended.")
@@ -144,7 +141,7 @@ class Sweep:
             aim = aim._replace(quiet_s=self._quiet_s)
         run, verdict = self._run_and_classify(trial, aim)
         if is_held and verdict.result in ("failed", "unclear") and self._fails_with_late_reply(run, aim):
-            verdict = MINDS_DELAY if aim.kind == "slow write" else _MINDS_LOSS
+            verdict = NO_RACE[aim.kind]
         if verdict.is_ambiguous:
             run, verdict = self._resolved(trial, run, verdict)
         if verdict.result == "stopped":

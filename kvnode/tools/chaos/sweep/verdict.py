@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple, TypeVar
 
+from kvnode.faults.injections import Kind
 from kvnode.testing.injection.aimed.trace import Aim, Call, Delivery, Event, Held, Hit, SweepSite, Uncaught
 
 Result = Literal["passed", "stopped", "failed", "unclear", "not tested"]
@@ -69,11 +70,19 @@ class Verdict(NamedTuple):
     is_ambiguous: bool = False
 
 
-MINDS_DELAY: Final = Verdict(
-    "not tested",
-    "The program does not tolerate the write's delay itself, for example because it has a short timeout of its own."
-    " That is no race.",
-)
+NO_RACE: Final[dict[Kind, Verdict]] = {
+    "slow write": Verdict(
+        "not tested",
+        "The program does not tolerate the write's delay itself, for example because it has a short timeout of its own."
+        " That is no race.",
+    ),
+    "lost lock": Verdict(
+        "not tested",
+        "The program does not tolerate the loss of its lock or the delay, even if nobody overtakes its write. That is"
+        " no race.",
+    ),
+}
+"""The verdict for a program that fails after a held write, but not because the write was overtaken."""
 _NOT_INJECTED: Final = Verdict("not tested", "The program did not make this call again, so the fault was not injected.")
 
 
@@ -103,7 +112,7 @@ def classify(run: Run, baseline: Run, *, is_suite: bool = False) -> Verdict:
         return Verdict("stopped")
     is_held = hit.call.is_held_by(run.aim.kind)
     if is_held and not _is_overtaken(run, hit):
-        return MINDS_DELAY
+        return NO_RACE[run.aim.kind]
     if run.exit_code is None:
         return Verdict("failed", f"The program hangs: it {run.ending}.")
     if is_held and not run.first(Delivery):
