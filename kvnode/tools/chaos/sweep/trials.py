@@ -97,7 +97,7 @@ def _deserves_second_run(call: Call, kind: Kind) -> bool:
         return True
     if kind == "refusal":  # a program that takes a failed read for a missing key is right the first time
         return "lost reply" not in call.possible
-    return kind == "crash"
+    return kind in ("crash", "stale read")  # the first stale read often misses only the write that prepares the key
 
 
 class Sweep:

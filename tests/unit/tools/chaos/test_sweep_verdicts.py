@@ -104,10 +104,17 @@ def test_only_faults_that_need_earlier_data_also_go_to_a_sites_second_call():
     calls = [
         call("incr", possible=("refusal", "lost reply", "crash")),
         call("get", possible=("refusal",)),
+        call("scan", possible=("stale read",)),
         call("put", possible=("refusal", "lost reply"), process=0),
     ]
     seconds = [(aim.site.method, aim.kind) for aim in aims_of(calls * 3) if aim.is_second]
-    assert seconds == [("incr", "crash"), ("get", "refusal"), ("put", "refusal"), ("put", "lost reply")]
+    assert seconds == [
+        ("incr", "crash"),
+        ("get", "refusal"),
+        ("scan", "stale read"),
+        ("put", "refusal"),
+        ("put", "lost reply"),
+    ]
 
 
 @pytest.mark.parametrize(
