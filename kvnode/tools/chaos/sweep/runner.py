@@ -158,9 +158,9 @@ class Runner:
                 trace.disarm()  # the program may check its data when it gets the signal
                 code_after_signal = program.stop()
             run.output = streams.last_lines(output)
-        _wait_for_held_write(trace)
         if self.interrupted.is_set():  # Ctrl-C also reaches the program, whose reaction to it is no failure
             raise CutShortError("The sweep was interrupted.")
+        _wait_for_held_write(trace)
         # Answers serve only the program's processes, which choose stale reads from them.
         run.events = [each for each in trace.events() if not isinstance(each, Answer)]
         if run.exit_code is None and self._has_duration:  # without a duration, a run that has not ended hangs
