@@ -9,7 +9,7 @@ A program may give up after an error, so a run that does not exit with 0 has not
 With several callers, a later call may come from a worker that knows nothing of the error. Such a run is *ambiguous*.
 It is repeated with the error held back until the other callers are quiet, so that what follows is a reaction to it.
 
-A slow write is no error, so it excuses nothing, unless the write then meets a conflict. But only a race is the
+A slow write is no error, so it excuses nothing, unless the write then fails with a conflict. But only a race is the
 program's fault. If the program merely does not wait long enough, the write has not been tested.
 """
 
@@ -126,15 +126,17 @@ def classify(run: Run, baseline: Run, *, is_suite: bool = False) -> Verdict:
 
 
 def _is_overtaken(run: Run, hit: Hit) -> bool:
-    """Return whether other callers did any work while a write was held. Polling for that very write is no work."""
+    """Return whether other callers did any work while a write was held. Polling is no work: it waits for the write."""
     held = run.first(Held)
     if held is not None and held.is_cancelled:
         return False
     calls = run.calls(after=hit)
     if held is not None:
         del calls[len(calls) - len(run.calls(after=held)) :]
-    only_reads_key = all(call.name == hit.call.name and "lost reply" not in call.possible for call in calls)
-    return bool(calls) and not (only_reads_key and len(calls) >= _POLLS_MIN)
+    if any("lost reply" in call.possible for call in calls):  # only writes can lose their reply
+        return True
+    reads_by_key = Counter(call.name for call in calls)
+    return bool(calls) and max(reads_by_key.values()) < _POLLS_MIN
 
 
 def _has_stuck_replacement(run: Run, crash: Hit) -> bool:

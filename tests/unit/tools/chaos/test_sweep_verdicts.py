@@ -16,8 +16,8 @@ from kvnode.tools.cli.chaos import chaos
 WRITE = ("lost reply", "slow write")
 
 
-def call(method, *, thread=1, process=7, at_s=20, test="", **fields):
-    return Call(at_s, SweepSite(f"shop.py:{method}", method, test=test), "key", process, (thread,), **fields)
+def call(method, *, thread=1, process=7, at_s=20, test="", name="key", **fields):
+    return Call(at_s, SweepSite(f"shop.py:{method}", method, test=test), name, process, (thread,), **fields)
 
 
 def verdict(*later, kind="refusal", exit_code=1, process=7, earlier=(), quiet_s=1, is_quiet=True, is_suite=False):
@@ -43,6 +43,8 @@ def in_a_test(*later):
 
 
 RIVAL = call("put", thread=2, possible=WRITE)
+LISTING = call("scan", thread=2, name="")
+OTHER_KEY = call("get", thread=2, name="other")
 CASES = {
     "a rival overtakes its write": (after_held_write(RIVAL, Held(1)), "failed"),
     "a rival overtakes it without the lock": (after_held_write(RIVAL, Held(1), kind="lost lock", process=0), "failed"),
@@ -50,6 +52,9 @@ CASES = {
     "nobody overtakes its write": (after_held_write(Held(1), RIVAL), "not tested"),
     "it cancels its slow write": (after_held_write(RIVAL, Held(0, is_cancelled=True)), "not tested"),
     "a thread polls for its slow write": (after_held_write(*[call("get", thread=2)] * 3, Held(1)), "not tested"),
+    "a thread polls a listing for it": (after_held_write(*[LISTING] * 3, Held(1)), "not tested"),
+    "a thread polls several keys": (after_held_write(*[call("get", thread=2), OTHER_KEY] * 3, Held(1)), "not tested"),
+    "a rival writes while a thread polls": (after_held_write(*[LISTING] * 3, RIVAL, Held(1)), "failed"),
     "it gives up after a conflict": (after_held_write(RIVAL, Delivery(21, True), Held(1)), "stopped"),
     "it ignores a conflict": (after_held_write(RIVAL, Delivery(21, True), Held(1), call("get")), "failed"),
     "the next subtest begins": (in_a_test(Uncaught("nothing"), call("put", test="test_prices")), "stopped"),
