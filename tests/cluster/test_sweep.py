@@ -228,6 +228,18 @@ def test_a_slow_write_lets_two_workers_take_one_seat(sweep_of, create, result):
     assert attempt(sweep, "slow write").verdict.result == result
 
 
+def test_a_clients_later_updates_do_not_overtake_its_slow_update(sweep_of):
+    source = """
+        import asyncio
+        async def main():
+            async with await kvclient.connect(timeout=60) as client:
+                await asyncio.gather(*(client.update("log", lambda log, n=n: [*log, n], default=[]) for n in range(3)))
+        asyncio.run(main())
+        assert kv.get("log", consistency="strong").value == [0, 1, 2]
+    """
+    assert attempt(sweep_of(source), "slow write").verdict.result == "passed"
+
+
 def test_a_dapr_lock_ends_while_its_holders_save_is_held_and_no_other_key_does(sweep_of):
     source = """
         import json

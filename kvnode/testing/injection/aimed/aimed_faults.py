@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from kvclient.internal import CALLS, Quorum, runtime
 from kvclient.ops.requests.context import ClientContext
@@ -56,6 +56,14 @@ class Details:
     """For how long the call's operation id is valid."""
 
 
+class HeldUpdate(NamedTuple):
+    """An `update` that is held back. A client applies its updates of one key in order, so its later ones must wait."""
+
+    context: ClientContext
+    name: str
+    released: asyncio.Event
+
+
 details: Final[ContextVar[Details | None]] = ContextVar("the details of the program's call", default=None)
 
 
@@ -72,6 +80,7 @@ class AimedFaults(CallFaults):
         self.dapr_locks = DaprLocks()
         self.undelivered: Call | None = None
         """The call that has met the fault, until its caller gets an error."""
+        self.held_update: HeldUpdate | None = None
         self._drawn: Call | None = None
         self.rng.seed(0)
 
@@ -166,20 +175,26 @@ class AimedFaults(CallFaults):
             return await self._delay_reply(trace, aim, write)
         held = Held(held_s=0, is_cancelled=True)
         is_quiet = False
+        given = details.get() or Details()
+        released = asyncio.Event()
+        if given.method == "update":
+            self.held_update = HeldUpdate(context, given.name, released)
         try:
             if aim.kind == "lost lock":
                 await self.dapr_locks.end_newest()
             began_s = runtime.monotonic_s()
             # The write must still succeed, and no lock may expire by itself, which would be another fault.
-            left_s = min(timeout_s, (details.get() or Details()).id_lifetime_s, self.dapr_locks.left_s())
+            left_s = min(timeout_s, given.id_lifetime_s, self.dapr_locks.left_s())
             is_quiet = await _becomes_quiet(trace, aim.quiet_s, min(HOLD_S_MAX, left_s * HOLD_SHARE_MAX))
             held = Held(runtime.monotonic_s() - began_s)
+            released.set()  # the write enters the client's queue before any waiter wakes
             return await write()
         except Exception as error:  # such as a conflict with an overtaking write, after which the program may give up
             handling.mark(error)
             trace.add(Delivery(runtime.monotonic_s(), is_quiet))
             raise
         finally:
+            released.set()
             trace.add(held)
 
     async def _delay_reply(self, trace: Trace, aim: Aim, write: Step[T]) -> T:

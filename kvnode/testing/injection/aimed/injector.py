@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import cache, partial, wraps
 from pathlib import Path
@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar, cast
 from kvclient import Item, KvError, Lease, OutcomeUnknown, Store, tasks
 from kvclient.operation_ids import parse_operation_id
 from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.updates.update import Update
 from kvclient.recording import Step, TransactionObserver
 from kvclient.wire.client_messages import CHECK_ABSENT
 from kvnode.faults.injections import Kind
@@ -120,6 +121,14 @@ class SweepInjector(Injector):
             return result
 
         return call
+
+    async def update(self, submit: Callable[[Any], Awaitable[Any]], call: Update) -> Any:
+        """Submit an update, but not before an earlier one of this client and key that is held back."""
+        held = self._aimed.held_update
+        if held is not None and held.context is self._context and held.name == (details.get() or Details()).name:
+            await self._context.pool.enter_loop()
+            await held.released.wait()
+        return await super().update(submit, call)
 
     def _wrap_listing(self, store: Store, method: str) -> Callable[..., Any]:
         disturbed = super()._wrap_listing(store, method)
