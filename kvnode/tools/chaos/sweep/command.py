@@ -33,6 +33,7 @@ def carry_out(runner: Runner, report: Report, *, only: str | None, keep_going: b
     except CutShortError as error:
         report.obstacle = Section(str(error))
     report.runs = runner.runs
+    report.is_interrupted = runner.interrupted.is_set()
 
 
 def _attempt_all(sweep: Sweep, trials: Sequence[Trial], *, keep_going: bool) -> None:
@@ -104,8 +105,8 @@ def show(report: Report, sections: Sequence[Section], *, err: bool) -> None:
     if report.trials:
         if sections[0].result != "passed":  # that headline has the counts
             say(report.summary())
-        # Hundreds of rows without a result would push the headline off the screen. The page has them.
-        headings, rows = report.table(with_skipped=False)
+        # After Ctrl-C, hundreds of rows without a result would push the headline off the screen. The page has them.
+        headings, rows = report.table(with_skipped=not report.is_interrupted)
         if rows:
             output.echo((output.plain_table if err else output.table)(headings, rows), err=err)
         for note in report.notes():

@@ -81,6 +81,7 @@ class Report:
     obstacle: Section | None = None
     """Why the sweep could not do its work."""
     runs: int = 0
+    is_interrupted: bool = False
 
     def failures(self) -> list[Section]:
         """Return the trials that the program has failed."""

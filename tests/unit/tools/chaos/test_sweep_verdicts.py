@@ -166,15 +166,24 @@ def test_a_fault_that_the_command_leaves_out_is_reported_as_not_tested():
     assert "Not tested (1): --faults leaves this fault out." in Report("shop", str, sweep.trials).notes()
 
 
-def test_the_printed_report_shows_the_programs_line_and_omits_rows_without_a_result(tmp_path, monkeypatch, capsys):
+def test_the_printed_report_shows_the_programs_line(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "shop.py").write_text("if new:\n    cache.add(key, 1)\n")
     failed = Trial(Aim(SweepSite(f"{tmp_path}/shop.py:2", "put"), "refusal"), Verdict("failed"))
-    report = Report("shop.py", str, [failed, Trial(Aim(SweepSite("other.py:9", "get"), "refusal"))])
-    command.show(report, [*report.failures(), Section("The sweep was interrupted.")], err=False)
+    report = Report("shop.py", str, [failed])
+    command.show(report, report.failures(), err=False)
+    assert capsys.readouterr().out.splitlines()[1] == "    shop.py:2: cache.add(key, 1)"
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_rows_without_a_result_are_omitted_only_after_ctrl_c(is_interrupted, capsys):
+    passed = Trial(Aim(SweepSite("shop.py:2", "put"), "refusal"), Verdict("passed"))
+    report = Report("shop.py", str, [passed, Trial(Aim(SweepSite("other.py:9", "get"), "refusal"))])
+    report.is_interrupted = is_interrupted
+    command.show(report, [Section("The sweep has ended.")], err=False)
     printed = capsys.readouterr().out
-    assert printed.splitlines()[1] == "    shop.py:2: cache.add(key, 1)"
-    assert "other.py" not in printed
+    assert "shop.py:2" in printed
+    assert ("other.py:9" not in printed) == is_interrupted
     assert "Not tested (1)" in printed
 
 
