@@ -196,15 +196,17 @@ def test_an_error_of_the_gateway_excuses_a_failure_unless_it_is_an_items(sweep_o
     assert attempt(sweep, "refusal", "(milk)").verdict.result == "failed"
 
 
-# Bob's worker begins when Ada's write has got the fault, or else when she is done, whatever the machine's speed.
+# Bob's worker begins when Ada's write is held, or else when she is done, whatever the machine's speed.
 TWO_WORKERS = """
 import threading, time
+from contextlib import suppress
 from pathlib import Path
-DUE = Path(os.environ["KVNODE_RECORDING"].split(os.pathsep)[0], "due")
+from kvnode.testing.injection.aimed.trace import Trace
+TRACE = Trace(Path(os.environ["KVNODE_RECORDING"].split(os.pathsep)[0]))
 def race(work):
     ada = threading.Thread(target=work, args=["ada"])
     ada.start()
-    while ada.is_alive() and DUE.exists():
+    while ada.is_alive() and (TRACE.is_due or TRACE.aim.reply_delay_s):
         time.sleep(0.01)
     work("bob")
     ada.join()
@@ -217,8 +219,9 @@ def test_a_slow_write_lets_two_workers_take_one_seat(sweep_of, create, result):
         winners = []
         def book(guest):
             if kv.get("seat", consistency="strong") is None:
-                kv.put("seat", guest, create={create}, consistency="strong")
-                winners.append(guest)
+                with suppress(KvError):
+                    kv.put("seat", guest, create={create}, consistency="strong")
+                    winners.append(guest)
         race(book)
         sys.exit(len(winners) != 1)
     """
