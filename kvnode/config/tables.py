@@ -166,7 +166,7 @@ class Limits:
     undecided_max: int = integer(65536, 64, 1 << 24)
     """Maximum number of undecided proposals tracked in memory (the row walk finds the rest)."""
     purge_keys_max: int = integer(16384, 64, 1 << 24)
-    """Maximum number of deleted or expiring keys tracked for purging (the rest are read from disk when they are due),
+    """Maximum number of deleted or expiring keys tracked in memory for purging (the rest wait in an index on disk),
     and by which writers may outpace a purge that is behind.
     """
     scan_pause_s: float = number(default=600.0, low=1, high=7 * 86_400, unit="seconds")

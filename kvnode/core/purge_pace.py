@@ -34,7 +34,7 @@ _REST_S_MAX: Final = 1.5
 """Less than `_BEHIND_S`, so that a late purge stays behind while it rests."""
 _SAVED_S_MAX: Final = 0.05
 _PRESSURE_S: Final = 20.0
-"""The time constant of the moving average behind `slows_writers`. It spans the pauses between two row walks."""
+"""The time constant of the moving average behind `slows_writers`. It spans short pauses of the purge."""
 _PRESSURE_REPORTED: Final = 0.2
 
 

@@ -95,7 +95,7 @@ def test_a_tag_is_the_text_between_the_first_brace_and_the_next(key, tag):
 
 @pytest.mark.slow
 def test_a_purge_that_is_due_for_a_former_row_key_is_forgotten():
-    """R130, R163: a replica that stood in for the primary still tracks a key when the emptied store gets hash tags."""
+    """R130, R163: a replica that stood in for the primary has indexed a key when the emptied store gets hash tags."""
     base, key = replace(local(3), partitions=16), ADA[0]
     world = serving(replace(base, stores={**base.stores, "s": StoreConfig("s", bytes_max=1 << 20, gc_grace_s=2)}))
 
@@ -112,8 +112,9 @@ def test_a_purge_that_is_due_for_a_former_row_key_is_forgotten():
             assert primary.node.background.purge.purged == 1
             assert not (await apply(kv, tagged(base, bytes_max=1 << 20))).refused
         assert stand_in.node.view.of(f"s\0{key}".encode()).prefix != before.prefix
-        assert stand_in.node.background.purge.stats()["waiting"] == 1
+        assert list(stand_in.engine.scan_meta("due/value/"))
         await asyncio.sleep(10)
+        assert not list(stand_in.engine.scan_meta("due/"))
         assert stand_in.node.background.purge.stats()["waiting"] == 0
 
     run(world, main())

@@ -417,7 +417,11 @@ class View:
 
         This is `grace_ms` plus the maximum difference between two clocks.
         """
-        return self.grace_ms(key) + 2 * self.max_offset_ms
+        return self.settle_after_ms_in(self.of_key(key).store)
+
+    def settle_after_ms_in(self, store: StoreConfig) -> int:
+        """Return `settle_after_ms` for the keys of `store`."""
+        return 1000 * store.gc_grace_s + 2 * self.max_offset_ms
 
 
 class _Layout:

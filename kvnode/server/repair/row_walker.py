@@ -173,7 +173,14 @@ class RowWalker:
         self._requested: dict[RowListener, _Walk] = {}
         self._turns = [self._whole, self._deleted]
         self._turn = 0
+        self.full_walks = 0
+        """The number of walks over all rows that have ended."""
         self._whole.add(b"", _END, now_s + _FIRST_S * (1.0 + rng.random()), _ALL)
+
+    @property
+    def next_full_walk(self) -> int:
+        """The value that `full_walks` will have once every row has been read again."""
+        return self.full_walks + (1 if self._whole.current is None else 2)
 
     def listen(self, listener: RowListener) -> None:
         """Add a listener. Call this before the first tick."""
@@ -232,6 +239,7 @@ class RowWalker:
         else:
             walk.current = None
             if walk is self._whole:
+                self.full_walks += 1
                 walk.add(b"", _END, now_s + self._pause_s * (0.9 + 0.2 * self._rng.random()), _ALL)
             elif walk is self._deleted:
                 self._on_search_ended(prefix_of(due.start), is_end)

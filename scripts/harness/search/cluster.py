@@ -12,6 +12,7 @@ from kvclient.net.connections.hedging import CHECK_S, SAMPLES_MIN
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig
 from kvnode.core.model.record import KeyState
 from kvnode.server.cluster.timings import TICK_S
+from kvnode.server.repair import purge
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS, SimTimers
 from kvnode.testing.simulation.loop import STEP_S
 from kvnode.testing.simulation.network import SOCKET_BYTES
@@ -167,11 +168,16 @@ class Cluster:
     async def _approach_purge(self) -> float:
         """Wait until shortly before the start state, and return its time."""
         primary, loop, state = self.owners(self.start.key)[0].node, self.world.loop, self.start.state
-        due = primary.background.purge._due
+        key = self.row_keys[self.start.key]
+
+        def next_step_s() -> float:
+            due_ms = primary.background.purge._due_ms(key, primary.registers.known(key))
+            return purge._rounded(loop.now_s + (due_ms - primary.clock.wall_ms()) / 1000 + purge._MARGIN_S)
+
         await asyncio.sleep(3)
-        while state != "anchoring" and not primary.registers.known(self.row_keys[self.start.key]).anchored_ms:
-            await _idle(max(0, due[0][0] - loop.now_s) + 1)
-        until_s = due[0][0] + (state == "purged")
+        while state != "anchoring" and not primary.registers.known(key).anchored_ms:
+            await _idle(max(0, next_step_s() - loop.now_s) + 1)
+        until_s = next_step_s() + (state == "purged")
         await _idle(until_s - _CONNECTED_S - loop.now_s)
         return until_s
 
