@@ -151,6 +151,7 @@ def a_tombstone_is_not_removed_during_a_round() -> None:
     promises = catch(world, m.Promise, m.BatchReply, target=b)
     world.put("k", b"v", b, etag="AAAA", attempt=2)
     world.run()
+    promises.messages = [each for each in promises.messages if each[0] == c]  # the primary has already settled it
     settles.release()
     world.run()
     removals.release(target=c)
