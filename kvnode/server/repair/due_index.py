@@ -26,8 +26,6 @@ from contextlib import closing
 from functools import partial
 from typing import Final
 
-from msgspec import msgpack
-
 from kvnode.core.model.row_key import partition_of, store_of
 from kvnode.server.cluster.view import View
 from kvnode.server.storage.engine import Engine
@@ -45,9 +43,8 @@ _GROUPS: Final = 8
 """The tombstones of one millisecond share this many entries, so that each is quick to rewrite and to search."""
 _KEY_AS_TEXT: Final = "latin-1"
 """A name is text, and this encoding has a character for every byte of a row key."""
-
-_encode: Final = msgpack.Encoder().encode
-_decode: Final = msgpack.Decoder(list[bytes]).decode
+_SIZE_BYTES: Final = 2
+"""In the entry of a store's lane, the size of each key precedes the key."""
 
 Due = tuple[bytes, int]
 """A row key, and the Unix time in milliseconds at which it is due."""
@@ -137,12 +134,12 @@ class DueIndex:
 
         Return False if the disk is too full for that.
         """
-        store = store_of(key).decode()
+        store = store_of(key).decode(errors="replace")  # the key that decides a ring has no store
         lane = self._grace_lane(store if store in self._view.stores else _UNDECLARED)
         name = lane.name(anchored_ms, str(partition_of(key) % _GROUPS))
-        packed = self._read(name)
-        keys: list[bytes] = _decode(packed) if packed else []
-        if key in keys:
+        packed = self._read(name) or b""
+        item = len(key).to_bytes(_SIZE_BYTES, "big") + key
+        if item in packed and key in _unpack(packed):  # one key can also be a part of another
             return True
         # The entry of a value that was deleted long before its expiry would outlast the key.
         text = key.decode(_KEY_AS_TEXT)
@@ -152,8 +149,7 @@ class DueIndex:
             self._write(_POINTERS + text, None, None)
         if not self._engine.writable:
             return False
-        keys.append(key)
-        self._write(name, _encode(keys), lane)
+        self._write(name, packed + item, lane)
         return True
 
     def _entry_of(self, text: str) -> str:
@@ -199,7 +195,7 @@ class DueIndex:
                     continue  # its removal is on its way, and the key's pointer may name a newer entry
                 self._write(name, None, None)
                 if packed:
-                    taken += [(key, time_ms) for key in _decode(packed)]
+                    taken += [(key, time_ms) for key in _unpack(packed)]
                 else:
                     text = lane.suffix(name)
                     self._write(_POINTERS + text, None, None)
@@ -227,6 +223,17 @@ class DueIndex:
         # Only now does a scan see the entry. It may precede all taken ones, for example if the clock was set back.
         if lane is not None and name < lane.first:
             lane.first = name
+
+
+def _unpack(packed: bytes) -> list[bytes]:
+    """Return the keys in the entry of a store's lane."""
+    keys: list[bytes] = []
+    end = 0
+    while end < len(packed):
+        start = end + _SIZE_BYTES
+        end = start + (packed[end] << 8 | packed[end + 1])
+        keys.append(packed[start:end])
+    return keys
 
 
 def _first_due_ms(lane_and_delay: tuple[_Lane, int]) -> int:

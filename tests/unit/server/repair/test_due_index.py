@@ -103,6 +103,16 @@ def test_a_value_does_not_wait_among_the_tombstones() -> None:
     assert index.take_values(9, 5) == [(world.row_key("k"), 9)]
 
 
+def test_a_tombstone_is_added_although_another_key_contains_its_key() -> None:
+    world, index = new_index()
+    short = b"\0\1default\0k"
+    keys = [b"\0\1default\0" + len(short).to_bytes(2) + short + b"x" * 300, short]
+    for key in keys:
+        index.add_anchored(key, 7)
+    world.run()
+    assert [key for key, _ in index.take_tombstones(world.now_ms(), 9)] == keys
+
+
 def test_a_restart_finds_the_tombstones_of_every_store() -> None:
     """The store "counter" is declared only before the restart, and "other" never is."""
     before, after = World(1, merging=("counter",)), World(1)
