@@ -213,10 +213,11 @@ def test_a_value_does_not_wait_for_the_retry_of_its_keys_blocked_tombstone() -> 
     assert not has_value(world, at=a)
 
 
-def test_a_deleted_value_leaves_no_entry_for_its_expiry() -> None:
+@pytest.mark.parametrize("lived_s", [0.0, 0.2])
+def test_a_deleted_value_leaves_no_entry_for_its_expiry(lived_s: float) -> None:
     world = walked(gc_grace_s=5)
     write(world, b"v", 0, ttl_ms=HOUR_MS)
-    world.run(0.2)
+    world.run(lived_s)
     world.write("k", None)
     world.run(10.0)
     assert absent_everywhere(world)
