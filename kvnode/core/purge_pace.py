@@ -1,7 +1,8 @@
 """Decide how fast a node purges, and when writers must wait for it (R230).
 
 A key that expires or is deleted needs up to three *steps* of its primary: replacing the value, anchoring the tombstone,
-and removing it. Together they cost several times as much as the write. The pace has three levels:
+and removing it. The first two are often one (R255). Together they cost several times as much as the write. The pace has
+three levels:
 
 1. Normally the purge rests between its batches, so that a mass expiry leaves most of the time to clients.
 2. While it is *behind*, each new key adds `STEPS_PER_KEY` to a *deficit*, and each step takes one off. A purge with a
@@ -17,7 +18,7 @@ from __future__ import annotations
 from typing import Final
 
 STEPS_PER_KEY: Final = 4
-"""One more than a key needs, so that the backlog shrinks even if some steps are repeated."""
+"""One more than any key needs, so that the backlog shrinks even if some steps are repeated."""
 _EXCESS_KEYS_MAX: Final = 4096
 """How far writes that were admitted earlier, or by other nodes, can take the deficit over its limit."""
 _THROTTLED_STEPS_PER_KEY: Final = 2 * STEPS_PER_KEY

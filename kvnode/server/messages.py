@@ -396,14 +396,15 @@ class BacklogReport(Message, tag=141):
 class PrepareBatch(Message, tag=104):
     """Paxos phase 1 for one or more keys. Reply: `BatchReply`.
 
-    Each item is a tuple of the key, the ballot to promise, and the sender's committed ballot for the key, if any. A
-    replica acknowledges an item with empty bytes if it has committed that same ballot and has no other state for the
-    key. Otherwise it answers the item with a separate `Promise` or `Nack`.
+    Each item is a tuple of the key, the ballot to promise, and the sender's committed ballot for the key, if any. In
+    the purge's own round, the version of the sender's eventual write follows that ballot, if it has one. A replica
+    acknowledges an item with empty bytes if it has the same and no other state for the key. Otherwise it answers the
+    item with a separate `Promise` or `Nack`.
     """
 
     number: int
     epoch: int
-    items: Annotated[list[tuple[bytes, Ballot, Ballot]], Meta(max_length=BATCH_ITEMS_MAX)]
+    items: Annotated[list[tuple[bytes, Ballot, bytes]], Meta(max_length=BATCH_ITEMS_MAX)]
 
 
 class AcceptBatch(Message, tag=105):

@@ -193,15 +193,15 @@ class Acceptor:
         ballot: Ballot,
         now_ms: int,
         acks: BatchAcks | None = None,
-        known: Ballot = NO_BALLOT,
+        known: bytes = b"",
     ) -> None:
         """Handle a Paxos Prepare: promise `ballot`, and reply with the key's durable state (R9).
 
         This node keeps an upper bound of its promises on disk, so a promise below that bound needs no disk sync (R11).
 
-        `acks` and `known` are given for a Prepare that is part of a batch. `known` is the ballot of the value that the
-        sender already has. If this replica holds only that value, it adds a short acknowledgement to `acks` instead of
-        sending the state.
+        `acks` and `known` are given for a Prepare that is part of a batch. `known` names the state that the sender
+        already has. If this replica holds only that state, it adds a short acknowledgement to `acks` instead of sending
+        the state.
         """
         check_ballot(key, ballot)
         # A vote in another epoch could count towards a quorum of the wrong ring (R40).
@@ -230,7 +230,7 @@ class Acceptor:
             promise = promise_message(number, key_state, register.floor, before)
             self._write(register, _DurableReply(register, key_state, link, promise), is_promise=True)
         elif acks is not None and holds_only(register.latest, known):
-            acks.ack(b"")  # the sender has this very record, and takes its own copy as the promise (R97)
+            acks.ack(b"")  # the sender has this very state, and takes its own copy as the promise (R97)
         else:
             link.send(promise_message(number, register.latest, register.floor, before))
 
