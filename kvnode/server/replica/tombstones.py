@@ -20,6 +20,7 @@ from kvclient.wire.values import Ballot
 from kvnode.core.marks import mark
 from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.record import NO_RECORD, KeyState
+from kvnode.core.model.unsigned import read_u64
 from kvnode.core.model.version import ballot_greatest_at, ballot_ms
 from kvnode.core.paxos.register import Verdict
 from kvnode.server import messages as m
@@ -48,8 +49,7 @@ ACK_BYTES: Final[int] = _ACK.size
 
 def parse_ack(ack: bytes) -> tuple[int, int]:
     """Decode the reply for one key of a `PurgeBatch`: its outcome, and the milliseconds since its purge began."""
-    outcome, age_ms = _ACK.unpack(ack)
-    return outcome, age_ms
+    return ack[0], read_u64(ack, 1)
 
 
 class Tombstones:
