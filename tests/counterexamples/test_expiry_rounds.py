@@ -202,6 +202,20 @@ def test_values_do_not_queue_behind_the_batches_that_a_frozen_replica_holds_up()
         assert sum(has_value(world, a, key) for key in keys) == 0
 
 
+def test_a_value_that_is_written_during_the_round_is_freed_on_time() -> None:
+    world, a, _, c = expiring()
+    write(world, b"old", a, ttl_ms=8000)  # after the first walk, a later expiry time counts as a renewal
+    world.run(7.0)
+    held = catch(world, *STEPS["prepare"], source=a, target=c)
+    held.wait(5.0)
+    entries = catch(world, m.Entry, target=c)
+    write(world, b"new", a, ttl_ms=1000)
+    entries.stop()
+    held.release()
+    world.run(1.3)
+    assert not has_value(world, a)
+
+
 CALLS: dict[str, Callable[[World, int], Call]] = {
     "strong put": lambda world, at: world.put("k", b"new", at),
     "strong get": lambda world, at: world.get("k", at),
