@@ -58,7 +58,7 @@ A `PurgeBatch` is one of `PURGE_STEPS`.
 _STEP_OF: Final[dict[type[m.Message], str]] = {kind: step for step, kinds in STEPS.items() for kind in kinds}
 PROTOCOLS: Final = {
     "purge": Protocol("deleted", ("prepare", "accept", "anchor", "anchor", "settle", "settle", "remove", "remove")),
-    "expiry": Protocol("expiring", ("prepare", "accept", "settle", "remove")),
+    "expiry": Protocol("expiring", ("prepare", "accept", "anchor", "settle", "remove")),
     "eviction": Protocol("stored", ("prepare", "accept", "settle", "remove")),
     "repair": Protocol("stored", ("hints", "compare", "records")),
     "streaming": Protocol("stored", ("ring", "records", "streamed", "progress")),

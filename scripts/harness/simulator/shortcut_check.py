@@ -90,12 +90,13 @@ class ShortcutCheck:
                 if is_undecided or header != body_without_payload(shown_body(state)):
                     fail_check("header is outdated", row_codec.describe(key))
 
-    def may_shorten_promise(self, key: bytes, known: Ballot) -> bool:
-        """Return whether a full promise would now show nothing but the record that was committed at `known` (R97)."""
+    def may_shorten_promise(self, key: bytes, known: bytes) -> bool:
+        """Return whether a full promise would now show only the record and the entry that `known` names (R97)."""
         register = self._replica.register(key)
         states = [self._replica.durable(key)] if register is None else [register.durable, register.latest]
         return all(
-            (state.committed_ballot, state.accepted_ballot, state.overlay, state.settled) == (known, b"", b"", False)
+            state.committed_ballot + entry_version(state.overlay) == known
+            and not (state.accepted_ballot or state.settled)
             for state in states
             if state is not None
         )
