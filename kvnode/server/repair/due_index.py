@@ -17,6 +17,8 @@ Invariants:
 - The row of a tombstone names its entry in a store's lane, so that lane needs no pointers. Its order does not depend on
   `gc_grace`, which may change.
 - Adding a key again therefore writes nothing.
+- A pointer is written after its entry and removed before it. A crash can keep only the first of two writes, and a
+  pointer without its entry would keep the key out of the index.
 - Memory holds one name for each lane, and the writes that are on their way to the disk.
 """
 
@@ -122,11 +124,11 @@ class DueIndex:
             return True
         if not self._engine.writable:
             return False
-        if old_name:
-            self._write(old_name, None, None)
         place = lane.name(due_ms, "")
         self._write(place + text, b"", lane)
         self._write(_POINTERS + text, place.encode(), None)
+        if old_name:
+            self._write(old_name, None, None)
         return True
 
     def add_anchored(self, key: bytes, anchored_ms: int) -> bool:
@@ -145,8 +147,8 @@ class DueIndex:
         text = key.decode(_KEY_AS_TEXT)
         old_name = self._entry_of(text)
         if old_name and self._engine.has_reserve:
-            self._write(old_name, None, None)
             self._write(_POINTERS + text, None, None)
+            self._write(old_name, None, None)
         if not self._engine.writable:
             return False
         self._write(name, packed + item, lane)
@@ -193,13 +195,13 @@ class DueIndex:
                 packed = stored if write is None else write.value
                 if packed is None:
                     continue  # its removal is on its way, and the key's pointer may name a newer entry
-                self._write(name, None, None)
                 if packed:
                     taken += [(key, time_ms) for key in _unpack(packed)]
                 else:
                     text = lane.suffix(name)
                     self._write(_POINTERS + text, None, None)
                     taken.append((text.encode(_KEY_AS_TEXT), time_ms))
+                self._write(name, None, None)
         return taken
 
     # -- the engine
