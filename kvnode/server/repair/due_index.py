@@ -136,11 +136,9 @@ class DueIndex:
 
         Return False if the disk is too full for that.
         """
-        store = store_of(key).decode(errors="replace")  # the key that decides a ring has no store
-        lane = self._grace_lane(store if store in self._view.stores else _UNDECLARED)
-        name = lane.name(anchored_ms, str(partition_of(key) % _GROUPS))
+        lane, name = self._grace_entry(key, anchored_ms)
         packed = self._read(name) or b""
-        item = len(key).to_bytes(_SIZE_BYTES, "big") + key
+        item = _pack(key)
         if item in packed and key in _unpack(packed):  # one key can also be a part of another
             return True
         # The entry of a value that was deleted long before its expiry would outlast the key.
@@ -153,6 +151,19 @@ class DueIndex:
             return False
         self._write(name, packed + item, lane)
         return True
+
+    def remove_anchored(self, key: bytes, anchored_ms: int) -> None:
+        """Undo `add_anchored`, because a write has ended the tombstone's grace period."""
+        _, name = self._grace_entry(key, anchored_ms)
+        keys = _unpack(self._read(name) or b"")
+        if key in keys and self._engine.has_reserve:
+            self._write(name, b"".join([_pack(other) for other in keys if other != key]) or None, None)
+
+    def _grace_entry(self, key: bytes, anchored_ms: int) -> tuple[_Lane, str]:
+        """Return the lane and the name of an anchored tombstone's entry."""
+        store = store_of(key).decode(errors="replace")  # the key that decides a ring has no store
+        lane = self._grace_lane(store if store in self._view.stores else _UNDECLARED)
+        return lane, lane.name(anchored_ms, str(partition_of(key) % _GROUPS))
 
     def _entry_of(self, text: str) -> str:
         """Return the name of a key's entry among the values or the tombstones, or "" if it has none."""
@@ -225,6 +236,10 @@ class DueIndex:
         # Only now does a scan see the entry. It may precede all taken ones, for example if the clock was set back.
         if lane is not None and name < lane.first:
             lane.first = name
+
+
+def _pack(key: bytes) -> bytes:
+    return len(key).to_bytes(_SIZE_BYTES, "big") + key
 
 
 def _unpack(packed: bytes) -> list[bytes]:

@@ -418,7 +418,7 @@ class Registers:
         """Call the change listeners."""
         for listener in self.listeners:
             listener(key, before, after)
-        if not is_plain(key, after) or has_txn_state(before.committed.dedup_table):
+        if not is_plain(key, after) or before.anchored_ms or has_txn_state(before.committed.dedup_table):
             for listener in self.special_listeners:
                 listener(key, before, after)
 
