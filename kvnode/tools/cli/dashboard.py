@@ -103,7 +103,7 @@ class DashboardBackend:
                 *(line for node in statuses for line in status.hint_lines(node)),
                 *status.status_notes(statuses),
             ],
-            "tombstones": sum(node.get("tombstones", {}).get("waiting", 0) for node in statuses),
+            "tombstones": sum(node.get("tombstones", {}).get("count") or 0 for node in statuses),
             "has_faults": self._allows_faults(state) and bool(self._is_admin),
         }
 
