@@ -18,6 +18,7 @@ from itertools import islice
 
 from kvclient.wire.status import ProposalStatus
 from kvnode.config import Limits
+from kvnode.core.marks import mark
 from kvnode.core.model.operation import ACCEPT_AGAIN, RESOLVE, Result
 from kvnode.core.model.record import KeyState
 from kvnode.server import messages as m
@@ -133,12 +134,25 @@ class Resolver:
     def query(self, key: bytes) -> None:
         """Ask the other replicas whether the proposal that this node accepted for `key` was chosen.
 
-        Does nothing if the proposal is recent or is already being resolved.
+        Does nothing if the proposal is recent or is already being resolved. A node that is joining the key's replicas
+        asks once it has become a replica.
         """
-        is_known = key in self._tries or key in self._registers.undecided
-        if not is_known and self._recovery.has_room and self._view.of_key(key).is_local:
+        if key in self._tries or key in self._registers.undecided:
+            return
+        placement = self._view.of_key(key)
+        if placement.is_local and self._recovery.has_room:
             self._querying.add(key)
             self._recovery.check_status(key, partial(self._on_query_result, key))
+        elif placement.voters.joining_only & self._view.local_bit:
+            self._postpone(key)
+
+    def _postpone(self, key: bytes) -> None:
+        """Keep tracking a proposal that this joining node may not decide yet, so that a later tick tries again (R40).
+
+        The proposal may be an acknowledged write, and the nodes that know this may leave with the old ring.
+        """
+        mark("joining-replica-postpones-proposal")
+        self._registers.undecided.hurry(key)
 
     def _on_query_result(self, key: bytes, is_known: bool) -> None:
         self._querying.discard(key)

@@ -1,4 +1,4 @@
-"""Mutants in which a node that is behind counts as current (R184-R187, R226)."""
+"""Mutants in which a node that is behind counts as current (R40, R184-R187, R226)."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.repair.anti_entropy.initiator import AntiEntropy
 from kvnode.server.repair.catch_up import CatchUp
+from kvnode.server.repair.proposal_resolver import Resolver
 from kvnode.server.replica.disk_space import DiskSpace
 from scripts.harness.simulator.patching import Patcher
 
@@ -26,6 +27,10 @@ def survivors_do_not_compare(patch: Patcher) -> None:
 
 def new_replicas_do_not_compare(patch: Patcher) -> None:
     patch.setattr(AntiEntropy, "_compare_after_change", lambda anti_entropy: None)
+
+
+def joining_replica_forgets_proposals(patch: Patcher) -> None:
+    patch.setattr(Resolver, "_postpone", lambda resolver, key: None)
 
 
 def a_quick_restart_is_no_failure(patch: Patcher) -> None:

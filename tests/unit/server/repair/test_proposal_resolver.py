@@ -85,6 +85,22 @@ def test_a_replica_that_loses_the_key_during_its_query_leaves_the_proposal_to_th
     assert proposals(world, c)["undecided"] == 0
 
 
+@pytest.mark.reaches("joining-replica-postpones-proposal")
+def test_a_joining_node_tracks_a_proposal_until_it_is_a_replica() -> None:
+    # d replaces c. It accepts a write in the joint ring, and never receives the commit.
+    world, a, b, c, d = four()
+    world.exchange(c, d, a, b, c, d)
+    settle(world)
+    catch(world, m.Commits, target=d)
+    put(world, b"new", a)
+    world.run(0.5)
+    assert undecided(world) == [d]
+    assert proposals(world, d)["undecided"] == 1
+    world.finish_change(a, b, c, d)
+    world.run(0.2)
+    assert undecided(world) == []
+
+
 def test_only_the_first_replica_in_the_preference_list_runs_a_round() -> None:
     """Concurrent rounds would preempt each other, so only one of the two replicas with the proposal resolves it."""
     world = World(5, store=StoreConfig("default", replicas=5, q1=2, q2=4))
