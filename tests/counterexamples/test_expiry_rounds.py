@@ -187,7 +187,6 @@ def test_a_frozen_replica_delays_the_freeing_by_less_than_a_second(step: str) ->
         assert not world.register(a, "k").latest.anchored_ms
 
 
-@pytest.mark.slow
 def test_values_do_not_queue_behind_the_batches_that_a_frozen_replica_holds_up() -> None:
     world = World(3)
     a, _, c = world.owners("k")
@@ -241,7 +240,7 @@ def test_no_call_waits_for_a_replica_that_freezes_in_the_round(step: str, call: 
 EVENTS = ("write", "put", "touch", "read", "late entry", "crash primary", "crash all")
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(
     ("step", "event", "ending"), list(itertools.product(STEPS, EVENTS, ("at once", "after the purge")))
 )
