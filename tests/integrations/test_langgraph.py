@@ -338,7 +338,8 @@ def test_a_prune_during_a_fork_or_a_read_takes_no_value_away(saver):
 def test_release_0_5_shares_small_threads_and_raises_on_large_ones(saver, shared_cluster, monkeypatch):
     module = types.ModuleType("released_saver")
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    exec(released_file("0.5.0", "client/kvclient/integrations/langgraph.py"), vars(module))
+    source = released_file("0.5.0", "client/kvclient/integrations/langgraph.py")
+    exec(source.replace("kvclient.net.url", "kvclient.net.addressing.url"), vars(module))  # it runs on today's client
     old, config = module.KvnodeSaver(f"{url_of(shared_cluster)}/{saver._kv.name}"), thread("t")
     for turn, each in enumerate([saver, old, saver], 1):
         assert document_graph(each).invoke({"log": []}, config)["log"] == ["step"] * turn
