@@ -230,7 +230,7 @@ def test_a_step_that_ends_by_itself_as_its_script_dies_gives_no_result(code, tra
     step = f"trap '{trap}' TERM; trap 'exit {code}' USR1; echo; while :; do :; done"
     assert code_after_stop("sh", "-c", 'sh -c "$0"; true', step) is None
     # A child with a handler may be a service that has noticed its launcher's death, so its failure needs a notice.
-    assert (program_watchdog.UNKNOWN in capfd.readouterr().err) == (trap != "-" and code != 0)
+    assert ("result is unknown" in capfd.readouterr().err) == (trap != "-" and code != 0)
 
 
 @adopts_orphans
