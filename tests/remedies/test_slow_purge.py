@@ -22,6 +22,7 @@ def write_sessions(site, seconds, keys_per_s=60, are_new=True):
 @pytest.mark.parametrize("remedy", ["none", "fewer keys", "reused keys", "default limit"])
 def test_writers_stop_waiting_for_the_purge(site, remedy):
     site.up(STORE + "[limits]\npurge_keys_max = 64\nregisters_max = 64", nodes=1)
+    site["n1"].disk.sync_s = 0.2  # few keys at a time cannot keep up on this disk
     write_sessions(site, 20)
     text = site.kvnode("status")
     assert NOTICE in text
