@@ -170,20 +170,32 @@ def test_a_proposal_is_chosen_once_the_replicas_that_lack_it_are_declared_dead()
     oracle, value = Oracle(3, replicas=3), committed(1, b"\0value")
     for replica in (0, 1):
         oracle.on_durable(replica, KEY, as_accepted(value))
-    oracle.live_replica_count = lambda key: 3
+    oracle.live_replica_count = lambda key, after_epoch: 3
     with pytest.raises(Violation, match="never chosen"):
         oracle.on_durable(0, KEY, value)
-    oracle.live_replica_count = lambda key: 2
+    oracle.live_replica_count = lambda key, after_epoch: 2
     oracle.on_durable(1, KEY, value)
 
 
 def test_the_vote_of_a_replacement_does_not_stand_in_for_that_of_a_live_old_replica() -> None:
     """R41. Replica 3 replaces the dead replica 2, and replica 0 has not voted."""
     oracle, value = Oracle(3, replicas=3), committed(1, b"\0value")
-    oracle.live_replica_count = lambda key: 2
+    oracle.live_replica_count = lambda key, after_epoch: 2
     oracle.on_proposed(KEY, value.committed_ballot, NO_BALLOT, [], AcceptQuorums(2, [(0b0011, 2), (0b1011, 3)]))
     for replica in (1, 3):
         oracle.on_durable(replica, KEY, as_accepted(value))
+    with pytest.raises(Violation, match="never chosen"):
+        oracle.on_durable(1, KEY, value)
+
+
+def test_a_node_that_is_still_in_an_ended_joint_ring_does_not_lower_the_new_quorum() -> None:
+    """R41. Replica 3 has replaced the dead replica 2, and replica 0 has not voted. One node still counts two voters."""
+    oracle, value = Oracle(3, replicas=3), committed(1, b"\0value")
+    oracle.live_replica_count = lambda key, after_epoch: 2 if after_epoch < 2 else 3
+    oracle.on_proposed(KEY, value.committed_ballot, NO_BALLOT, [], AcceptQuorums(2, [(0b0011, 2), (0b1011, 3)]))
+    for replica in (1, 3):
+        oracle.on_durable(replica, KEY, as_accepted(value))
+    oracle.on_ring(2, is_new=True)
     with pytest.raises(Violation, match="never chosen"):
         oracle.on_durable(1, KEY, value)
 

@@ -401,12 +401,13 @@ class SimWorld:
         view = max((host.node.view for host in self.members if host.has_run), key=lambda view: view.membership.number)
         return [self.host(view.names[index]) for index in view.of(name).owners]
 
-    def live_replica_count(self, key: bytes) -> int:
+    def live_replica_count(self, key: bytes, after_epoch: int = 0) -> int:
         """Return how many replicas of the storage key `key` have not been declared dead.
 
-        Nodes may disagree during a membership change, so this is the lowest count of any serving node.
+        Nodes may disagree during a membership change, so this is the lowest count of any serving node whose epoch is
+        later than `after_epoch`.
         """
-        views = [host.node.view for host in self.members if host.is_serving]
+        views = [host.node.view for host in self.members if host.is_serving and host.node.view.epoch > after_epoch]
         return min([view.of_key(key).voters.members.bit_count() for view in views], default=0)
 
     def host(self, name: str) -> SimHost:

@@ -197,7 +197,7 @@ class Oracle:
         self._keys: dict[bytes, _Key] = defaultdict(_Key)
         self._ballots: dict[Ballot, bytes] = {}
         self._timestamps: dict[bytes, tuple[bytes, Entry]] = {}
-        self.live_replica_count: Callable[[bytes], int] = lambda key: _MANY
+        self.live_replica_count: Callable[[bytes, int], int] = lambda key, after_epoch: _MANY
         """Returns how many replicas of a key are not declared dead. Writes do not wait for dead replicas (R41)."""
         self.is_replica: Callable[[int, bytes], bool] = lambda replica, key: True
         """Returns whether a disk belongs to a replica of a key in the newest ring."""
@@ -346,7 +346,8 @@ class Oracle:
         """
         needed, votes = known.needed.get(ballot, self._usual), known.votes.get(ballot, 0)
         live_votes = sum(votes >> at & 1 and self.is_replica(at, key) for at in range(votes.bit_length()))
-        live = self.live_replica_count(key)
+        # Once the joint epoch has ended, a node that is still in it would count the voters of the set that was left.
+        live = self.live_replica_count(key, needed.epoch if needed.epoch in self._sides else 0)
         # Each set is counted, or a replacement's vote would stand in for that of a live old replica.
         is_unanimous = 0 < live <= live_votes and needed.is_met(votes, self._sides, live)
         if ballot not in known.records or not (needed.is_met(votes, self._sides) or is_unanimous):
@@ -548,7 +549,7 @@ class Oracle:
         if any(change >= version for change in known.changes):
             return
         holders = sum(_durable_version(key_state, known) >= version for key_state in known.disks.values())
-        copies = min(copies, self.live_replica_count(key))
+        copies = min(copies, self.live_replica_count(key, 0))
         if holders + (known.holders.get(version, 0) & self._lost).bit_count() < copies:
             fail_check(
                 "acknowledged write is not durable",
