@@ -56,7 +56,7 @@ def is_time_patched() -> bool:
 
 
 def warn_if_frozen(loop_time: Callable[[], float]) -> None:
-    """Log a warning, once in a process, if an event loop's clock stands still, as under freezegun."""
+    """Log a warning, once in a process, if an event loop's clock is frozen, as under freezegun."""
     if abs(time.monotonic() - monotonic_s()) > 1 and loop_time() == time.monotonic():
         _warn_once()
 

@@ -112,7 +112,7 @@ class Thread:
         self._blocks: dict[AbstractAsyncContextManager[Any], bool] = {}
         """The context managers that `hold` has entered, and for each whether the main thread did so.
 
-        A caller and the exit may both want to leave one. Whoever removes the entry does it.
+        A caller and the exit may both want to leave the same block. The one that removes the entry leaves the block.
         """
         self._start()
 
@@ -432,6 +432,6 @@ def _new_loop() -> asyncio.AbstractEventLoop:
         loop = asyncio.new_event_loop()
     else:
         loop = uvloop.new_event_loop()
-    # uvloop's own clock stands still while the loop waits, and asyncio's while the program has frozen its time.
+    # uvloop's own clock does not advance while the loop waits, and asyncio's while the program has frozen its time.
     loop.time = runtime.monotonic_s  # type: ignore[method-assign]
     return loop

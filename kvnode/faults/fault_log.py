@@ -57,7 +57,7 @@ class FaultLog:
             return [injection for block in self.injections for injection in block()]
 
     def now_ns(self) -> int:
-        """Return a time that always increases, although virtual time stands still between a fault and the next call."""
+        """Return a strictly increasing time, although no virtual time passes between a fault and the next call."""
         with self._lock:
             self._last_ns = max(round(self.clock_s() * 1e9), self._last_ns + 1)
             return self._last_ns

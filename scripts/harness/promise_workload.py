@@ -311,7 +311,7 @@ def _write_result(write: Operation, changes: Sequence[Operation], final: Value) 
 
 
 def describe_write_results(write_results: Mapping[str, int]) -> str:
-    """Return the result of `count_write_results` as a sentence."""
+    """Format the result of `count_write_results` as one line."""
     counts = "".join(f", {count} {result}" for result, count in Counter(write_results).most_common())
     return f"{sum(write_results.values())} acknowledged writes{counts}"
 

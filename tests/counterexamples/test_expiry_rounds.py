@@ -47,7 +47,7 @@ def has_value(world: World, at: int, key: str = "k") -> bool:
 
 
 def a_renewal_that_the_primary_missed_survives() -> None:
-    # The other replicas commit a renewal. The primary hears nothing of it, and finds its own copy expired.
+    # The other replicas commit a renewal. The primary misses it, and finds its own copy expired.
     world, a, b, _ = expiring("strong")
     catch(world, *REPLICATION, source=b, target=a)
     assert renew(world, b)

@@ -47,7 +47,7 @@ SCANS = (
 
 
 class Replica:
-    """Node 0 of a world whose time stands still, the link of a peer, and the plain registers."""
+    """Node 0 of a world whose clock is frozen, the link of a peer, and the plain registers."""
 
     index = 1
 

@@ -118,7 +118,7 @@ class StoreBase(StoreHandle[V], GuessedMethods):
         return bool(plan.strong) and not plan.is_session
 
     def _level(self, operation: str, options: Mapping[str, Any]) -> str:
-        """Return the consistency level at which a call runs, for its span. Raises InvalidRequest."""
+        """Return the consistency level of a call, which its tracing span records. Raises InvalidRequest."""
         self._defaults.follow_settings()
         if CALLS[operation].quorum is Quorum.LISTING:
             plan = self._listing(options.get("complete"))

@@ -222,7 +222,7 @@ def error_info(reason: str, metadata: Mapping[str, str]) -> error_details_pb2.Er
 
 
 def error_metadata(error: StateError) -> dict[str, str]:
-    """Return the key-value pairs that describe `error` to programs, for its gRPC `ErrorInfo` detail.
+    """Return the key-value pairs of the gRPC `ErrorInfo` detail, which describe `error` to programs.
 
     `outcome` says whether the call was applied. For a bulk call, `failures` counts the failed items and `failed` lists
     them.

@@ -129,7 +129,7 @@ class Recorder:
         return self._complete(index, "info", error=error, node=node)
 
     def _now_ns(self) -> int:
-        """Return a time that increases. Virtual time stands still between a response and its client's next call."""
+        """Return a strictly increasing time. No virtual time passes between a response and its client's next call."""
         self._last_ns = max(self._clock_ns(), self._last_ns + 1)
         return self._last_ns
 

@@ -462,7 +462,7 @@ def _log_warning(message: str) -> None:
 
 
 async def _announce(report: StartReport, supervisor: Supervisor, *, is_owned: bool) -> None:
-    # Nobody reads the output of a program's cluster, and its tests may count the nodes' connections.
+    # The output of a program's cluster is not shown, and the program's tests may count the nodes' connections.
     if await report.print(supervisor.stats(), _log_warning, with_settings=not is_owned):
         output.try_echo("press Ctrl-C to stop")
 

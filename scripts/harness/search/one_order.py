@@ -1,4 +1,4 @@
-"""The rule of one order (R224), judged only by the messages that have reached each node.
+"""The rule of one order (R224), checked using only the messages that have reached each node.
 
 On a healthy cluster, a put or delete and a strong call take one order if they reach the same node, or if the strong
 call's proposal or intent has reached the put's coordinator. Two races remain: a strong write that has not reached that

@@ -261,7 +261,7 @@ class AimedCheck:
 
 
 def describe_hits(hits: Counter[str]) -> str:
-    """Return the counts of `AimedCheck.hits` as a sentence. It includes the steps that were never reached."""
+    """Format the counts of `AimedCheck.hits` as one line, including the steps that were never reached."""
     return "; ".join(
         f"{name}: " + ", ".join(f"{step} {hits[f'{name} {step}']}" for step in dict.fromkeys(protocol.steps))
         for name, protocol in PROTOCOLS.items()

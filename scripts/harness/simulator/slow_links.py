@@ -18,7 +18,7 @@ class SlowLinks:
         self._world = world
         self._heartbeat_s = world.config.limits.heartbeat_s
         self.periods_s: list[tuple[float, float]] = []
-        """The start and the end of each period in which a node may have heard from no majority in time."""
+        """The start and the end of each period in which a majority's replies may have reached a node too late."""
         self._round_trip_s = 0.0
 
     def on_wires_changed(self) -> None:

@@ -169,7 +169,7 @@ class TransferCheck:
 
 
 def describe_cuts(cuts: Counter[str]) -> str:
-    """Return the counts of `TransferCheck.cuts` as a sentence."""
+    """Format the counts of `TransferCheck.cuts` as one line."""
     roles = (f"{cuts[role]} of a {role} ({cuts[f'{role} during a write']}" for role in ("sender", "receiver"))
     return "power cuts in transfers: " + ", ".join(f"{text} during a write)" for text in roles)
 

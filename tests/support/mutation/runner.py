@@ -84,7 +84,7 @@ class Runner:
 
     @pytest.hookimpl(trylast=True)
     def pytest_configure(self) -> None:
-        """Keep Hypothesis from shrinking the failures, which nobody reads."""
+        """Keep Hypothesis from shrinking a failure, because the run needs only to know that a test failed."""
         from hypothesis import Phase, settings  # pytest warns about a plugin that was imported before it started
 
         settings.register_profile("mutants", settings(), phases=[Phase.explicit, Phase.generate])

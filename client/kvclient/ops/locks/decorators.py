@@ -4,9 +4,9 @@ A call of an `async def` or of a generator function returns before the body runs
 that body would run after the release. These decorators refuse such a function instead, except that the async one awaits
 a coroutine.
 
-A function that another decorator has wrapped is judged by its result, because the wrapper may run the body to its end,
-as with `asyncio.run`. An ordinary function may return a generator that it has prepared under the lock. A wrapper
-without `functools.wraps` around a generator function looks the same, and is therefore not noticed.
+If another decorator has wrapped the function, its return value is checked instead, because the wrapper may run the body
+to its end, as with `asyncio.run`. An ordinary function may return a generator that it has prepared under the lock. A
+wrapper without `functools.wraps` around a generator function looks the same, and is therefore not noticed.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ SCHEMA: Final = (
     "CREATE TABLE large_rows (id INTEGER PRIMARY KEY, data BLOB)",
 )
 IS_STATISTICS: Final = "name GLOB 'sqlite_stat[1-4]'"
-"""Selects the tables that SQLite adds if somebody runs ANALYZE."""
+"""Selects the tables that SQLite's ANALYZE command adds."""
 PAGE_BYTES: Final = 4096
 END: Final = b"\xff" * 4
 """The high bound of the last block. It is above all keys."""

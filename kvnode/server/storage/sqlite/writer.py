@@ -2,8 +2,8 @@
 
 Every block is verified before it is rewritten, so damage never gets a new checksum.
 
-Each call is a transaction that fits into the page cache. In a longer one, changed pages would crowd out the inner
-pages, and SQLite would read them again for every block. A transaction is durable only after `sync`.
+Each call is a transaction that fits into the page cache. In a longer one, changed pages would evict the inner pages,
+and SQLite would read them again for every block. A transaction is durable only after `sync`.
 """
 
 from __future__ import annotations

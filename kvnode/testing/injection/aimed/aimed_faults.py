@@ -198,7 +198,7 @@ class AimedFaults(CallFaults):
             trace.add(held)
 
     async def _delay_reply(self, trace: Trace, aim: Aim, write: Step[T]) -> T:
-        """Do all that `hold` does, but apply the write first, so that nobody overtakes it."""
+        """Do all that `hold` does, but apply the write first, so that no other write overtakes it."""
         try:
             return await write()
         finally:
@@ -209,7 +209,7 @@ class AimedFaults(CallFaults):
 
 
 async def _becomes_quiet(trace: Trace, quiet_s: float, limit_s: float) -> bool:
-    """Wait until nobody has made a call for `quiet_s`. Return False if `limit_s` or the run's faults end first."""
+    """Wait until no client has made a call for `quiet_s`. Return False if `limit_s` or the run's faults end first."""
     count = 0
     active_s = runtime.monotonic_s()
     until_s = active_s + limit_s

@@ -56,7 +56,7 @@ class Aim(NamedTuple):
     is_second: bool = False
     """Whether the site's second call gets it, instead of the first."""
     quiet_s: float = 0
-    """If not 0, the write, error or crash is held back until nobody has made a call for this long."""
+    """If not 0, the write, error or crash is held back until no client has made a call for this long."""
     reply_delay_s: float = 0
     """If not 0, the write that the fault would hold is applied at once, and its reply is this late instead."""
 

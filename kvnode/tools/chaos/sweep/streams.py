@@ -25,7 +25,7 @@ _OWN_FRAME: Final = re.compile(
 class Input:
     """A pipe that replays what earlier runs have got of our stdin, and then continues with the rest.
 
-    Reading all of stdin first would hang on a pipe that nobody closes, as under many CI systems. A terminal counts as
+    Reading all of stdin first would hang on a pipe that stays open, as under many CI systems. A terminal counts as
     empty, because the user does not see the program's prompts.
     """
 

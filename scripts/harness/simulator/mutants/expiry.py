@@ -89,5 +89,5 @@ def freeing_round_drops_outcomes(patch: Patcher) -> None:
 
 
 def freeing_round_expires_by_another_time(patch: Patcher) -> None:
-    """Judge the expiry by a time two seconds after that of the ballot."""
+    """Compare the expiry with a time two seconds after the ballot's time."""
     _change_input(patch, lambda ballot, state: (ballot_greatest_at(timestamp_from_ms(ballot_ms(ballot) + 2000)), state))
