@@ -136,9 +136,11 @@ def test_one_damaged_disk_is_rebuilt_and_two_outdated_ones_are_salvaged(project,
         project.run("kill", name)
         shutil.copytree(project.data / name, tmp_path / name)
         project.run("restart", name)
-        project.run("put", name, "2", "--consistency", "strong")
+        project.reports("all is well")  # n3 has seen the new process
+        project.run("put", name, "2", "-w", "3")
+    # A node exits at its first rejection, and only the peer that rejected it knows why. That must be n3, which stays up.
+    project.run("kill", "n1", "n2")
     for name in ("n1", "n2"):
-        project.run("kill", name)
         shutil.rmtree(project.data / name)
         (tmp_path / name).rename(project.data / name)
         assert "`kvnode salvage`" in project.refusal("node", name)
