@@ -99,7 +99,9 @@ def test_the_command_names_the_fault_and_repeats_its_run_with_the_same_stdin(tmp
 def sweep_of_the_guide(runner, name, *arguments):
     """Write a program of the guide to the current directory, and begin its sweep."""
     guide = (ROOT / "docs/how-to/test-your-program.md").read_text()
-    Path(name).write_text(re.search(f"```python\n(# {name}\n.*?)```", guide, re.DOTALL)[1])
+    source = re.search(f"```python\n(# {name}\n.*?)```", guide, re.DOTALL)[1]
+    # Only a write that succeeds can lose its reply, so the worker that gets the fault must not lose a race.
+    Path(name).write_text(source.replace("ThreadPoolExecutor()", "ThreadPoolExecutor(1)"))
     plan = replace(runner.plan, command=[sys.executable, *arguments, name])
     return Sweep(replace(runner, plan=plan), plan.command)
 
@@ -201,12 +203,14 @@ TWO_WORKERS = """
 import threading, time
 from contextlib import suppress
 from pathlib import Path
-from kvnode.testing.injection.aimed.trace import Trace
+from kvnode.testing.injection.aimed.trace import Hit, Trace
 TRACE = Trace(Path(os.environ["KVNODE_RECORDING"].split(os.pathsep)[0]))
+def is_held():
+    return any(isinstance(each, Hit) for each in TRACE.events()) and not TRACE.aim.reply_delay_s
 def race(work):
     ada = threading.Thread(target=work, args=["ada"])
     ada.start()
-    while ada.is_alive() and (TRACE.is_due or TRACE.aim.reply_delay_s):
+    while ada.is_alive() and not is_held():
         time.sleep(0.01)
     work("bob")
     ada.join()
