@@ -198,6 +198,13 @@ lock.acquire()
 """
 HOLDS_WITHOUT_A_CLUSTER = """
 kvclient.shutdown.late_release.RELEASE_S = 0.1
+import time
+from kvclient.shutdown import process_exit
+def park_late(park=process_exit._park_all):  # a slow machine needs more than RELEASE_S to send the release
+    while not os.path.exists({arrived!r}):
+        time.sleep(0.01)
+    park()
+process_exit._park_all = park_late
 lock = kv.store("default", timeout=60).lock("lock", ttl=600)
 lock.acquire()
 """
@@ -351,12 +358,20 @@ def test_the_exit_leaves_the_queue_of_a_lock(served):
 
 
 @pytest.mark.slow
-def test_the_exit_gives_up_if_the_cluster_does_not_answer_a_release(served):
+def test_the_exit_gives_up_if_the_cluster_does_not_answer_a_release(served, tmp_path):
     """R228."""
-    served.everywhere(lambda message: "hold" if type(message) is m.Mutate and message.action == m.DELETE else None)
-    ended = run(HOLDER + HOLDS_WITHOUT_A_CLUSTER, served)
+    arrived = tmp_path / "arrived"
+
+    def hold_deletes(message):
+        if type(message) is m.Mutate and message.action == m.DELETE:
+            arrived.touch()
+            return "hold"
+        return None
+
+    served.everywhere(hold_deletes)
+    ended = run(HOLDER + HOLDS_WITHOUT_A_CLUSTER.format(arrived=str(arrived)), served)
     assert (ended.returncode, ended.stderr) == (0, "")
-    assert any(node.held for node in served.nodes)
+    assert arrived.exists()
 
 
 def test_the_loop_of_a_closed_client_is_forgotten(served):
