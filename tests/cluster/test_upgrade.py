@@ -167,6 +167,9 @@ async def test_either_release_relays_the_answer_to_a_convertible_write(
             running.callback(running.enter_context(node).kill)
         assert kvnode("status", "--wait", "100", cwd=tmp_path).returncode == 0
         async with kvclient.connect([node.address for node in config.load(file).nodes], timeout=60) as kv:
+            async with asyncio.timeout(60):  # `connect` waits only briefly for the other nodes
+                while len(kv._pool.links) < len(NAMES):
+                    await asyncio.sleep(0.01)
             answers = set()
             for entry, link in kv._pool.links.items():
                 for key in (f"{entry}/{number}" for number in range(20)):
