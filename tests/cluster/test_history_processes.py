@@ -128,7 +128,7 @@ def test_a_client_that_is_not_recorded_runs_no_code_of_the_recorder(url):
         finally:
             sys.setprofile(None)
     assert "kvclient" in files
-    assert "history" not in files
+    assert not {"history", "recording"} & files
 
 
 def test_the_limit_holds_for_all_processes_together(url):
