@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -37,6 +38,13 @@ async def test_a_client_warns_once_per_name(typed: ScriptedCluster, caplog: pyte
     (warning,) = [record.getMessage() for record in caplog.records if record.name.startswith("kvclient")]
     assert "'countr' is not declared" in warning
     assert "did you mean 'counter'?" in warning
+
+
+async def test_an_undeclared_store_works_if_no_module_can_be_imported(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "difflib", None)
+        orders = kv.store("orders")
+    assert (await orders.put("k", 1)).value == 1
 
 
 async def test_nodes_refuse_every_request_for_a_key_of_an_undeclared_store(typed: ScriptedCluster) -> None:

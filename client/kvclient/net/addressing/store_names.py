@@ -28,7 +28,10 @@ def closest(name: str, declared: Iterable[str]) -> str | None:
 
     Names of a numbered series, such as "shard1" and "shard2", are not misspellings of each other.
     """
-    import difflib  # it is slow to import, and a client that uses only declared stores never needs it
+    try:
+        import difflib  # it is slow to import, and a client that uses only declared stores never needs it
+    except (ImportError, OSError):  # the process may be exiting, or have no file descriptor left
+        return None
 
     pattern = re.sub(r"\d+", "0", name)
     candidates = {each.casefold(): each for each in declared if re.sub(r"\d+", "0", each) != pattern}
