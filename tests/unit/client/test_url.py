@@ -28,6 +28,12 @@ def test_a_url_has_hosts_with_a_default_port_a_store_and_options() -> None:
     assert "a@b" not in repr(url)
 
 
+@pytest.mark.parametrize("option", ["timeout=3", "ttl=1h", "w=any", "cache_bytes_max=1MiB", "tracing=true"])
+def test_a_store_that_is_appended_after_an_option_is_refused(option: str) -> None:
+    with pytest.raises(kvclient.InvalidRequest, match="a store must come before the"):
+        parse_url(f"kvnode://db?{option}/cache")
+
+
 def test_a_url_can_set_every_option_of_connect() -> None:
     with pytest.raises(kvclient.InvalidRequest, match="unknown option") as refused:
         parse_url("kvnode://db?lazy=1")

@@ -92,7 +92,8 @@ def _parse_query(query: str) -> dict[str, Any]:
             raise _invalid(f"it has the option {name} twice")
         parse, expected = _OPTIONS[name]
         if (value := parse(unquote(text))) is None:
-            raise _invalid(f"the option {name} must be {expected}")
+            misplaced = ", and a store must come before the ?" if "/" in text else ""
+            raise _invalid(f"the option {name} must be {expected}{misplaced}")
         options[name] = value
     return options
 
