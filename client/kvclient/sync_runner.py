@@ -26,7 +26,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
-from kvclient import runtime
+from kvclient import runtime, tasks
 from kvclient.client import Connecting, Kv
 from kvclient.errors import ConfigError, DeadlineExceeded, InvalidRequest, KvError, NotConnected, OutcomeUnknown
 from kvclient.first_connection import CLOSED, FirstConnection, limit_s, wait_for_first_connection
@@ -198,18 +198,25 @@ class Thread:
         of_main = [block for block, is_main in self._blocks.copy().items() if is_main]
         if blocks := [block for block in of_main if self._blocks.pop(block, None) is not None]:
             with suppress(NotConnected):  # another thread is closing the client, which releases them
-                self._submit(self._leave_blocks(blocks, on_end), None)
+                self._submit(self._leave_while_reachable(blocks, on_end), None)
                 return
         on_end()
 
-    async def _leave_blocks(self, blocks: list[AbstractAsyncContextManager[Any]], on_end: Callable[[], None]) -> None:
+    async def _leave_while_reachable(
+        self, blocks: list[AbstractAsyncContextManager[Any]], on_end: Callable[[], None]
+    ) -> None:
+        # Without any node, each release would wait for its whole timeout, in case a node returns.
+        waits = [tasks.start(self._leave_blocks(blocks)), tasks.start(self.kv._pool.until_unreachable())]
         try:
-            queues = list(self.kv._context.locks.queues.values())
-            await asyncio.gather(*map(_leave, blocks), return_exceptions=True)
-            for queue in queues:  # otherwise the next waiter would wait until this client's place has expired
-                await queue.until_left()
+            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         finally:
             on_end()
+
+    async def _leave_blocks(self, blocks: list[AbstractAsyncContextManager[Any]]) -> None:
+        queues = list(self.kv._context.locks.queues.values())
+        await asyncio.gather(*map(_leave, blocks), return_exceptions=True)
+        for queue in queues:  # otherwise the next waiter would wait until this client's place has expired
+            await queue.until_left()
 
     def stop(self) -> None:
         """Close the client, and wait up to `CLOSE_S` for pending calls and the thread to end. Idempotent."""

@@ -28,6 +28,8 @@ from kvclient import runtime
 from kvclient.net.addressing import threads
 from kvclient.shutdown import late_release, loop_end
 
+RELEASE_S: Final = 2.0
+"""The longest time for which the exit waits for the sync clients to release their locks. Those that remain expire."""
 PARK_S: Final = 1.0
 """The longest time for which the exit waits for loops that are blocked, for example by an `update` function."""
 
@@ -86,7 +88,7 @@ def _release_all() -> None:
     pending = [(running, _held_lock()) for running in _own_loops().values()]
     for running, releasing in pending:
         running.release(releasing.release)
-    until_s = runtime.monotonic_s() + late_release.RELEASE_S
+    until_s = runtime.monotonic_s() + RELEASE_S
     for _, releasing in pending:
         releasing.acquire(timeout=max(0.0, until_s - runtime.monotonic_s()))
 

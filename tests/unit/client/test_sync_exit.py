@@ -1,5 +1,6 @@
 """A program may exit without closing its sync clients or its event loop."""
 
+import asyncio
 import subprocess
 import sys
 
@@ -149,6 +150,7 @@ import atexit, os, sys, threading
 atexit.register(lambda: at_exit())  # it runs after the client's handler
 at_exit = lambda: None
 import kvclient.sync
+kvclient.shutdown.process_exit.RELEASE_S = 90  # a busy machine must not end the release
 kv = kvclient.sync.connect(sys.argv[1], consistency="strong", timeout=30)
 lock = kv.lock("lock", ttl=600)
 """
@@ -197,7 +199,7 @@ kv.put(kvclient.wire.lock_keys.queue_key("lock"), [[1, "0123456789abcdef"]])  # 
 lock.acquire()
 """
 HOLDS_WITHOUT_A_CLUSTER = """
-kvclient.shutdown.late_release.RELEASE_S = 0.1
+kvclient.shutdown.process_exit.RELEASE_S = 0.1
 import time
 from kvclient.shutdown import process_exit
 def park_late(park=process_exit._park_all):  # a slow machine needs more than RELEASE_S to send the release
@@ -207,6 +209,12 @@ def park_late(park=process_exit._park_all):  # a slow machine needs more than RE
 process_exit._park_all = park_late
 lock = kv.store("default", timeout=60).lock("lock", ttl=600)
 lock.acquire()
+"""
+HOLDS_UNTIL_TOLD = f"""
+lock = kv.store("default", timeout=60).lock("lock", ttl=600)
+{HOLDS_AFTER_WAITING}
+print(flush=True)
+sys.stdin.read()
 """
 
 
@@ -220,6 +228,20 @@ def keys(served):
 def run(program, served, *options):
     command = [sys.executable, *options, "-W", "ignore::DeprecationWarning", "-c", program, served.nodes[0].address]
     return subprocess.run(command, capture_output=True, text=True, timeout=60)
+
+
+def exit_without(nodes, served):
+    """Stop `nodes` while a program holds a lock, and then let it exit. Return its exit code and its stderr."""
+    command = [sys.executable, "-c", HOLDER + HOLDS_UNTIL_TOLD, served.nodes[0].address]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as holder:
+        try:
+            holder.stdout.readline()
+            for node in nodes:
+                asyncio.run_coroutine_threadsafe(node.stop(), served.loop).result()
+            _, errors = holder.communicate(timeout=30)  # less than the timeout of the release
+        finally:
+            holder.kill()
+    return holder.returncode, errors
 
 
 @pytest.mark.slow
@@ -372,6 +394,19 @@ def test_the_exit_gives_up_if_the_cluster_does_not_answer_a_release(served, tmp_
     ended = run(HOLDER + HOLDS_WITHOUT_A_CLUSTER.format(arrived=str(arrived)), served)
     assert (ended.returncode, ended.stderr) == (0, "")
     assert arrived.exists()
+
+
+@pytest.mark.slow
+def test_the_exit_does_not_wait_for_a_cluster_that_refuses_connections(served):
+    """R228."""
+    assert exit_without(served.nodes, served) == (0, b"")
+
+
+@pytest.mark.slow
+def test_the_exit_releases_a_lock_and_leaves_its_queue_while_one_node_refuses_connections(served):
+    """R228."""
+    assert exit_without(served.nodes[1:2], served) == (0, b"")
+    assert keys(served) == []
 
 
 def test_the_loop_of_a_closed_client_is_forgotten(served):

@@ -294,6 +294,11 @@ class ConnectionPool:
         finally:
             self._waiters -= 1
 
+    async def until_unreachable(self) -> None:
+        """Wait until the client has no connection, and its latest attempt to connect to each address has failed."""
+        while self.links or any(self._last_attempts.get(address) is None for address in self._reconnect_tasks):
+            await self.wait_for_change(TICK_S)
+
     async def reconnect_idle(self, deadline_s: float) -> None:
         """Reopen the connections that stayed closed while the client was idle, and wait briefly for them.
 
