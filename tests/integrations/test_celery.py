@@ -71,7 +71,7 @@ def test_the_settings_of_the_guide_follow_the_variable_and_hide_its_token(celery
     from kvclient.integrations import celery as integration
 
     monkeypatch.setattr(integration, "connect", lambda url, **options: None)
-    monkeypatch.setenv("KVNODE_URL", "kvnode://:s3cr3t@db1:1,db2:2")
+    monkeypatch.setenv("KVNODE_URL", "kvnode://:s3cr3t@db1:1,db2:2?zone=east")
     (program,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/use-celery.md").read_text(), re.DOTALL)
     settings: dict[str, Any] = {}
     exec(program, {}, settings)

@@ -20,12 +20,14 @@ def test_the_settings_of_the_guide_follow_the_variable(
     shared_cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     require("cachelib", "limits")
-    monkeypatch.setenv("KVNODE_URL", url := url_of(shared_cluster))
+    url = url_of(shared_cluster)
+    monkeypatch.setenv("KVNODE_URL", f"{url}?zone=zone1")
     page = (ROOT / "docs/how-to/use-django.md").read_text()
     settings = {}
     for program in re.findall(r"```python\n(# config.py.*?)```", page, re.DOTALL):
         exec(program, settings)
-    assert (settings["CACHE_KVNODE_URL"], settings["RATELIMIT_STORAGE_URI"]) == (f"{url}/cache", f"{url}/limits")
+    assert settings["CACHE_KVNODE_URL"] == f"{url}/cache?zone=zone1"
+    assert settings["RATELIMIT_STORAGE_URI"] == f"{url}/limits?zone=zone1"
     settings["SESSION_CACHELIB"].set("from the guide", 1)
     with kvclient.sync.connect(f"{url}/logins") as kv:
         assert kv.count(match="*from the guide", complete=True) == 1

@@ -2,11 +2,12 @@
 
 import os
 
-KVNODE = os.environ.get("KVNODE_URL", "kvnode://127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403")
+KVNODE_URL = os.environ.get("KVNODE_URL", "kvnode://127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403")
+KVNODE, _, QUERY = KVNODE_URL.partition("?")
 
 CACHES = {
-    "default": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": f"{KVNODE}/cache"},
-    "sessions": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": f"{KVNODE}/logins"},
+    "default": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": f"{KVNODE}/cache?{QUERY}"},
+    "sessions": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": f"{KVNODE}/logins?{QUERY}"},
 }
 SESSION_ENGINE = "django.contrib.sessions.backends.cache"
 SESSION_CACHE_ALIAS = "sessions"

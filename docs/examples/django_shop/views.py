@@ -10,8 +10,9 @@ from django.views.decorators.http import require_POST
 import kvclient.integrations.limits  # registers kvnode:// with `limits`
 import kvclient.sync
 
-kv = kvclient.sync.connect(settings.KVNODE, consistency="strong", lazy=True)
-limiter = limits.strategies.MovingWindowRateLimiter(limits.storage.storage_from_string(f"{settings.KVNODE}/limits"))
+kv = kvclient.sync.connect(settings.KVNODE_URL, consistency="strong", lazy=True)
+storage = limits.storage.storage_from_string(f"{settings.KVNODE}/limits?{settings.QUERY}")
+limiter = limits.strategies.MovingWindowRateLimiter(storage)
 LOGINS = limits.parse("10/hour")
 
 
