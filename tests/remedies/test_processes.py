@@ -138,7 +138,7 @@ def test_one_damaged_disk_is_rebuilt_and_two_outdated_ones_are_salvaged(project,
         project.run("restart", name)
         project.reports("all is well")  # n3 has seen the new process
         project.run("put", name, "2", "-w", "3")
-    # A node exits at its first rejection, and only the peer that rejected it knows why. That must be n3, which stays up.
+    # A node exits at its first rejection, and only the rejecting peer knows why. That must be n3, which stays up.
     project.run("kill", "n1", "n2")
     for name in ("n1", "n2"):
         shutil.rmtree(project.data / name)
