@@ -110,7 +110,7 @@ def meaning_of(error: BaseException, packages: Sequence[FrameType], *, is_main_t
     if any(_has_caught(frame, value) for frame, value in variables):  # as click's `CliRunner` does
         return "nothing"
     status = max((_http_status(value) for _, value in variables), default=0)
-    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:  # the service has reported the error
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.TOO_MANY_REQUESTS:  # both say "try again"
         return "nothing"
     if status >= HTTPStatus.MULTIPLE_CHOICES:  # a 404 may report the error, or may mistake it for a missing key
         return "unclear"
@@ -127,10 +127,15 @@ def _has_caught(frame: FrameType, value: Any) -> bool:
 
 def _http_status(value: Any) -> int:
     """Return the status of an HTTP response, or 0 for any other value."""
+    if issubclass(type(value), type):  # a class has only a default status
+        return 0
     with suppress(Exception):  # it may be any object, with any property
-        # A class has only a default status, and the static lookup leaves lazy objects alone.
-        if not issubclass(type(value), type) and getattr_static(value, "status_code", None) is not None:
+        # The static lookup leaves lazy objects alone.
+        if getattr_static(value, "status_code", None) is not None:
             return int(value.status_code)
+        # Many other objects have a `status`, and that of Celery's results would make a call.
+        if getattr_static(value, "headers", None) is not None:
+            return int(value.status)
     return 0
 
 

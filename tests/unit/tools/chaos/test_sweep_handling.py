@@ -84,7 +84,7 @@ def test_a_program_that_swallows_the_error_behind_djangos_cache_goes_on(program)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["request", "task", "thread"])
-@pytest.mark.parametrize(("status", "meaning"), [(503, "nothing"), (404, "unclear"), (200, "went on")])
+@pytest.mark.parametrize(("status", "meaning"), [(503, "nothing"), (429, "nothing"), (404, "unclear"), (200, "went on")])
 def test_the_status_shows_whether_a_service_has_reported_the_error(program, status, meaning, place):
     httpx = pytest.importorskip("httpx")
 
@@ -109,6 +109,26 @@ def test_the_status_shows_whether_a_service_has_reported_the_error(program, stat
 
     def body(test):
         assert asyncio.run(rename()).text == "ada"
+
+    assert program.run(body) == [meaning]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("status", "meaning"), [(503, "nothing"), (200, "went on")])
+def test_the_responses_of_aiohttp_show_their_status_too(program, status, meaning):
+    web = pytest.importorskip("aiohttp.web")
+    test_utils = pytest.importorskip("aiohttp.test_utils")
+
+    async def save(request):
+        program.swallow()
+        return web.Response(status=status)
+
+    async def rename():
+        async with test_utils.TestClient(test_utils.RawTestServer(save)) as client:
+            return await (await client.put("/names/7")).text()
+
+    def body(test):
+        assert asyncio.run(rename()) == "ada"
 
     assert program.run(body) == [meaning]
 
