@@ -214,6 +214,12 @@ def package_frames(stack: list[FrameType]) -> list[FrameType]:
     return [frame for frame in stack + suspended if _source(frame.f_code.co_filename)[1]]
 
 
+def is_package_thread() -> bool:
+    """Return whether this thread runs an installed package's function, such as a web server's loop or worker."""
+    sources = [_source(frame.f_code.co_filename) for frame in _running(sys._getframe(1), None)]
+    return next((is_installed for file, is_installed in reversed(sources) if file), False)
+
+
 @lru_cache(maxsize=4096)
 def _source(path: str) -> tuple[str, bool]:
     """Return a file's name, or nothing for the client and the standard library, and whether pip has installed it."""

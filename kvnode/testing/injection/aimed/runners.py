@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import FrameType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 _RUNNERS: Final = ("_pytest.", "unittest.case", "unittest.loader", "unittest.suite", "django.test.runner")
 _TEARDOWNS: Final = ("_callTearDown", "doCleanups")
@@ -58,22 +58,23 @@ def current_test() -> CurrentTest:
     return CurrentTest(name, is_teardown)
 
 
-def on_test_failure(function: Callable[[BaseException], None]) -> bool:
+def on_test_failure(function: Callable[[BaseException], None]) -> Literal["pytest", "unittest"] | None:
     """Pass on the exception with which the current test, or one of its subtests, first fails.
 
-    Return False if no test is running.
+    Return the test's runner, or None if no test is running.
     """
     unittest_run = None
     for module, frame in main_frames():
         if module == "_pytest.runner" and frame.f_code.co_name == "pytest_runtest_call":
             item = frame.f_locals["item"]
             item.config.pluginmanager.register(_Failures(item, function))
-            return True
+            return "pytest"
         if module == "unittest.case" and frame.f_code.co_name == "run":  # pytest, further out, may be running it
             unittest_run = unittest_run or frame.f_locals
-    if unittest_run is not None:
-        _Failures(unittest_run["self"], function).follow(unittest_run["result"])
-    return unittest_run is not None
+    if unittest_run is None:
+        return None
+    _Failures(unittest_run["self"], function).follow(unittest_run["result"])
+    return "unittest"
 
 
 class _Failures:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import threading
 import unittest
 from types import SimpleNamespace
 
@@ -84,9 +85,12 @@ def test_a_program_that_swallows_the_error_behind_djangos_cache_goes_on(program)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["request", "task", "thread"])
-@pytest.mark.parametrize(("status", "meaning"), [(503, "nothing"), (429, "nothing"), (404, "unclear"), (200, "went on")])
+@pytest.mark.parametrize(
+    ("status", "meaning"), [(503, "nothing"), (429, "nothing"), (404, "unclear"), (200, "went on")]
+)
 def test_the_status_shows_whether_a_service_has_reported_the_error(program, status, meaning, place):
     httpx = pytest.importorskip("httpx")
+    anyio = pytest.importorskip("anyio")
 
     async def save():
         program.swallow()
@@ -97,7 +101,7 @@ def test_the_status_shows_whether_a_service_has_reported_the_error(program, stat
 
     async def app(scope, receive, send):
         if place == "thread":
-            await asyncio.to_thread(save_in_thread, asyncio.get_running_loop())
+            await anyio.to_thread.run_sync(save_in_thread, asyncio.get_running_loop())
         else:
             await (asyncio.create_task(save()) if place == "task" else save())
         await send({"type": "http.response.start", "status": status})
@@ -131,6 +135,33 @@ def test_the_responses_of_aiohttp_show_their_status_too(program, status, meaning
         assert asyncio.run(rename()) == "ada"
 
     assert program.run(body) == [meaning]
+
+
+@pytest.mark.slow
+def test_a_response_says_nothing_about_the_error_of_a_job_in_the_programs_own_thread(program):
+    httpx = pytest.importorskip("httpx")
+
+    def start_job(request):
+        job = threading.Thread(target=program.swallow)
+        job.start()
+        job.join()  # so that the fault comes while the request is in progress
+        return httpx.Response(202)
+
+    def body(test):
+        httpx.Client(transport=httpx.MockTransport(start_job)).post("http://shop/jobs")
+        test.fail("the job has failed")
+
+    assert program.run(body) == ["nothing"]
+
+
+def test_the_calls_decide_if_a_handler_raises_another_exception_under_unittest(program):
+    def body(test):
+        try:
+            program.call()
+        except KvError as error:
+            raise RuntimeError("the retry has charged twice") from error
+
+    assert program.run(body) == ["nothing"]
 
 
 def test_an_async_teardown_cleans_up():
