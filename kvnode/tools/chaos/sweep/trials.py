@@ -4,7 +4,8 @@ A *trial* is one fault at one site, and usually takes one run. A program that ha
 Before a failure is reported, a control run must pass without the fault, because files and other services are not reset.
 
 A failure after a held write needs one more control, in which the write is applied at once and only its reply is late.
-A program that fails this run too has no race there: it minds the delay, or the mere loss of its lock.
+A program that fails this run too has no race there: it minds the delay, or the mere loss of its lock. The same holds
+for a program that has polled for the held write, and has given up.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from kvclient import ConfigError
 from kvnode.faults.injections import Kind
 from kvnode.testing.injection.aimed.trace import ANONYMOUS, HOLD_S_MAX, Aim, Call, Delivery, Held, Hit
 from kvnode.tools.chaos.sweep.runner import Findings, Runner
-from kvnode.tools.chaos.sweep.verdict import NO_RACE, Run, Verdict, classify
+from kvnode.tools.chaos.sweep.verdict import NO_RACE, Run, Verdict, classify, minds_delay
 
 ORDER: Final[tuple[Kind, ...]] = (
     "lost reply",
@@ -140,7 +141,7 @@ class Sweep:
         if is_held:
             aim = aim._replace(quiet_s=self._quiet_s)
         run, verdict = self._run_and_classify(trial, aim)
-        if is_held and verdict.result in ("failed", "unclear") and self._fails_with_late_reply(run, aim):
+        if is_held and verdict.result in ("failed", "unclear") and self._minds_delay(run, aim):
             verdict = NO_RACE[aim.kind]
         if verdict.is_ambiguous:
             run, verdict = self._resolved(trial, run, verdict)
@@ -173,13 +174,13 @@ class Sweep:
         pauses_s = (later.at_s - earlier.at_s for earlier, later in pairwise(self.baseline.calls()))
         return min(QUIET_S_MIN + max(pauses_s, default=0), HOLD_S_MAX / 2)
 
-    def _fails_with_late_reply(self, run: Run, aim: Aim) -> bool:
+    def _minds_delay(self, run: Run, aim: Aim) -> bool:
         """Repeat a run whose write was held, and delay only the reply to that write."""
         if run.doubt or not run.first(Hit):
             return False
         held = run.first(Held) or Held(HOLD_S_MAX)  # the program has ended without waiting for the write
         control = self._runner.run(aim._replace(reply_delay_s=held.held_s + DELAY_MARGIN_S), Findings())
-        return control.exit_code != 0
+        return minds_delay(run, control)
 
     def _resolved(self, trial: Trial, run: Run, verdict: Verdict) -> tuple[Run, Verdict]:
         """Repeat an ambiguous run with its error held back until the other callers are quiet."""

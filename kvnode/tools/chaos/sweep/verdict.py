@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import signal
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from kvnode.faults.injections import Kind
@@ -126,17 +127,41 @@ def classify(run: Run, baseline: Run, *, is_suite: bool = False) -> Verdict:
 
 
 def _is_overtaken(run: Run, hit: Hit) -> bool:
-    """Return whether other callers did any work while a write was held. Polling is no work: it waits for the write."""
+    """Return whether other callers made any call while a write was held, and its own caller waited for it."""
     held = run.first(Held)
-    if held is not None and held.is_cancelled:
-        return False
-    calls = run.calls(after=hit)
-    if held is not None:
-        del calls[len(calls) - len(run.calls(after=held)) :]
-    if any("lost reply" in call.possible for call in calls):  # only writes can lose their reply
+    return not (held and held.is_cancelled) and len(run.calls(after=hit)) > len(_after_release(run))
+
+
+def _after_release(run: Run) -> list[Call]:
+    """Return the calls that began after the held write had ended."""
+    held = run.first(Held)
+    return [] if held is None else run.calls(after=held)
+
+
+def minds_delay(run: Run, control: Run) -> bool:
+    """Return whether the delay alone explains a failure after a held write. In `control`, only the reply was late.
+
+    The control passes if a caller polls for the write and gives up, because there the caller finds the write at once.
+    That caller makes fewer calls in the control. A worker or an auditor repeats its calls equally often in both runs.
+    """
+    hit = run.first(Hit)
+    control_hit = control.first(Hit)
+    if control.exit_code != 0:
         return True
-    reads_by_key = Counter(call.name for call in calls)
-    return bool(calls) and max(reads_by_key.values()) < _POLLS_MIN
+    assert hit is not None
+    assert control.aim is not None
+    replied_s = inf if control_hit is None else control_hit.call.at_s + control.aim.reply_delay_s
+    surplus = _repeats(run.calls()) - _repeats(call for call in control.calls() if call.at_s < replied_s)
+    later = _repeats(_after_release(run))  # a caller that is still polling then has not given up
+    return any(
+        key not in later and count >= _POLLS_MIN and surplus[key] >= count / 2
+        for key, count in _repeats(run.calls(after=hit)).items()
+    )
+
+
+def _repeats(calls: Iterable[Call]) -> Counter[tuple[str, str]]:
+    """Count the calls by their line and key."""
+    return Counter((call.site.line, call.name) for call in calls)
 
 
 def _has_stuck_replacement(run: Run, crash: Hit) -> bool:

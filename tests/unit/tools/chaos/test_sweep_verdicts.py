@@ -43,18 +43,12 @@ def in_a_test(*later):
 
 
 RIVAL = call("put", thread=2, possible=WRITE)
-LISTING = call("scan", thread=2, name="")
-OTHER_KEY = call("get", thread=2, name="other")
 CASES = {
     "a rival overtakes its write": (after_held_write(RIVAL, Held(1)), "failed"),
     "a rival overtakes it without the lock": (after_held_write(RIVAL, Held(1), kind="lost lock", process=0), "failed"),
     "a rival reads before its write": (after_held_write(call("get", thread=2), Held(1)), "failed"),
     "nobody overtakes its write": (after_held_write(Held(1), RIVAL), "not tested"),
     "it cancels its slow write": (after_held_write(RIVAL, Held(0, is_cancelled=True)), "not tested"),
-    "a thread polls for its slow write": (after_held_write(*[call("get", thread=2)] * 3, Held(1)), "not tested"),
-    "a thread polls a listing for it": (after_held_write(*[LISTING] * 3, Held(1)), "not tested"),
-    "a thread polls several keys": (after_held_write(*[call("get", thread=2), OTHER_KEY] * 3, Held(1)), "not tested"),
-    "a rival writes while a thread polls": (after_held_write(*[LISTING] * 3, RIVAL, Held(1)), "failed"),
     "it gives up after a conflict": (after_held_write(RIVAL, Delivery(21, True), Held(1)), "stopped"),
     "it ignores a conflict": (after_held_write(RIVAL, Delivery(21, True), Held(1), call("get")), "failed"),
     "the next subtest begins": (in_a_test(Uncaught("nothing"), call("put", test="test_prices")), "stopped"),
@@ -137,27 +131,62 @@ def test_a_write_is_slow_only_if_it_may_have_a_rival(own, other, is_slow):
     assert any(aim.kind == "slow write" for aim in aims) == is_slow
 
 
-class RacingProgram:
-    """Stands for a `Runner` whose program fails if its put is overtaken."""
+RELEASE = Held(1.5)
 
-    def __init__(self, timeout_s):
+
+class RacingProgram:
+    """Stands for a `Runner` whose program fails if its put is held.
+
+    `held` are the events during and after the hold, and `control` are the calls if only the put's reply is late.
+    """
+
+    def __init__(self, timeout_s, held=(RIVAL, RELEASE), control=(RIVAL,)):
         self._timeout_s = timeout_s
+        self._held = held
+        self._control = control
 
     def run(self, aim, findings):
         put = call("put", possible=WRITE)
         if aim is None:
             return Run(aim, [put, RIVAL], exit_code=0)
         if aim.reply_delay_s:
-            return Run(aim, [put, Hit(put), RIVAL], exit_code=int(aim.reply_delay_s > self._timeout_s))
-        return Run(aim, [put, Hit(put), RIVAL, Held(1.5)], exit_code=1)
+            return Run(aim, [put, Hit(put), *self._control], exit_code=int(aim.reply_delay_s > self._timeout_s))
+        return Run(aim, [put, Hit(put), *self._held], exit_code=1)
+
+
+def with_slow_write(program):
+    sweep = Sweep(program, ["shop"])
+    [trial] = sweep.chosen(only=None, kinds=["slow write"])
+    sweep.attempt(trial)
+    return trial.verdict.result
 
 
 @pytest.mark.parametrize(("timeout_s", "result"), [(5, "failed"), (1.5, "not tested")])
 def test_a_slow_write_fails_only_a_program_that_tolerates_a_late_reply(timeout_s, result):
-    sweep = Sweep(RacingProgram(timeout_s), ["shop"])
-    [trial] = sweep.chosen(only=None, kinds=["slow write"])
-    sweep.attempt(trial)
-    assert trial.verdict.result == result
+    assert with_slow_write(RacingProgram(timeout_s)) == result
+
+
+READ = call("get", thread=3)
+LISTING = call("scan", thread=3, name="")
+OTHER_KEY = call("get", thread=3, name="other")
+CREATE = call("create", thread=3, possible=WRITE)
+REPEATED_CALLS = {
+    "a thread polls for the write": ([*[READ] * 3, RELEASE], [READ], "not tested"),
+    "a thread polls a listing": ([*[LISTING] * 3, RELEASE], [LISTING], "not tested"),
+    "a thread polls several keys": ([*[READ, OTHER_KEY] * 3, RELEASE], [READ, OTHER_KEY], "not tested"),
+    "it polls while a worker writes": ([*[READ] * 9, RIVAL, RELEASE], [READ, RIVAL, READ], "not tested"),
+    "it polls with a write": ([*[CREATE] * 9, RELEASE], [CREATE], "not tested"),
+    "it polls again after the late reply": ([*[READ] * 9, RELEASE], [call("get", at_s=30)] * 9, "not tested"),
+    "it polls until the write has ended": ([*[READ] * 9, RIVAL, RELEASE, READ], [RIVAL, READ], "failed"),
+    "it polls for a rival that takes the seat": ([*[READ] * 9, RIVAL, RELEASE], [READ] * 9, "failed"),
+    "an auditor keeps sampling": ([*[READ, OTHER_KEY] * 9, RELEASE], [READ, OTHER_KEY] * 8, "failed"),
+}
+
+
+@pytest.mark.parametrize("case", REPEATED_CALLS)
+def test_repeated_calls_excuse_a_failure_only_if_their_caller_gave_up_waiting_for_the_write(case):
+    held, control, result = REPEATED_CALLS[case]
+    assert with_slow_write(RacingProgram(5, held, control)) == result
 
 
 def test_a_fault_that_the_command_leaves_out_is_reported_as_not_tested():
