@@ -179,7 +179,7 @@ def chaos(
 
     The exit code is the first that applies: 7 if kvnode violated a guarantee; 6 if the program failed; 8 for anomalies
     with --fail-on-anomalies; 9 if the run proved nothing, because no call met a fault or not everything was checked.
-    A sweep exits with 9 for an unclear run, a failure without any fault, or no injected fault.
+    A sweep exits with 9 for an unclear run, a failure without any fault, or no tested fault.
     """
     from kvnode.local.embedded import LocalCluster
     from kvnode.testing.history.recording.records import REASON_NAMES

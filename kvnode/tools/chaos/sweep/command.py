@@ -15,6 +15,7 @@ from kvnode.tools.chaos.run import why_no_calls
 from kvnode.tools.chaos.sweep.report import Report, Section, condition
 from kvnode.tools.chaos.sweep.runner import CutShortError, Runner
 from kvnode.tools.chaos.sweep.trials import ORDER, Sweep, Trial
+from kvnode.tools.chaos.sweep.verdict import NO_RACE
 from kvnode.util.sanitize import sanitize_line
 
 _COLOURS = {"passed": "green", "failed": "red", "unclear": "yellow"}
@@ -74,6 +75,10 @@ def _obstacle(sweep: Sweep, runner: Runner, program: str) -> Section | None:
         else:
             remedy = "let the program make the same calls in each run"
         return Section(f"The sweep proved nothing, because it injected no fault: {remedy}.")
+    results = {each.verdict for each in sweep.trials if each.is_injected}
+    # The exit code of a whole sweep is promised to be 0 if it has injected an error, even one that stays untested.
+    if all(each.result == "not tested" for each in results) and (runner.plan.kinds or results <= {*NO_RACE.values()}):
+        return Section("The sweep proved nothing, because it could test none of the chosen faults: choose others too.")
     recording = recording_of(runner.first_report)
     if recording.has_unrecorded_client or recording.has_unrecorded_write:
         output.notice(f"one of the program's clients got no faults: {why_no_calls(runner.first_report)}")

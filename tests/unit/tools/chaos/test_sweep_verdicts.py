@@ -10,7 +10,7 @@ from kvnode.testing.injection.aimed.trace import Aim, Call, Delivery, Held, Hit,
 from kvnode.tools.chaos.sweep import command, runner
 from kvnode.tools.chaos.sweep.report import Report, Section
 from kvnode.tools.chaos.sweep.trials import Sweep, Trial, aims_of
-from kvnode.tools.chaos.sweep.verdict import Run, Verdict, classify
+from kvnode.tools.chaos.sweep.verdict import NO_RACE, Run, Verdict, classify
 from kvnode.tools.cli.chaos import chaos
 
 WRITE = ("lost reply", "slow write")
@@ -187,6 +187,28 @@ REPEATED_CALLS = {
 def test_repeated_calls_excuse_a_failure_only_if_their_caller_gave_up_waiting_for_the_write(case):
     held, control, result = REPEATED_CALLS[case]
     assert with_slow_write(RacingProgram(5, held, control)) == result
+
+
+RUNS_ONCE = Verdict("not tested", "It cannot run twice.")
+
+
+@pytest.mark.parametrize(
+    ("kinds", "verdicts", "passes"),
+    [
+        (["slow write"], [NO_RACE["slow write"]], False),
+        (["slow write"], [NO_RACE["slow write"], Verdict("passed")], True),
+        (["refusal"], [RUNS_ONCE], False),
+        (None, [NO_RACE["slow write"]], False),  # as with --only
+        (None, [NO_RACE["slow write"], RUNS_ONCE], True),  # as in release 0.11
+    ],
+)
+def test_a_choice_of_faults_of_which_none_was_tested_does_not_pass(kinds, verdicts, passes, monkeypatch):
+    recording = SimpleNamespace(has_unrecorded_client=False, has_unrecorded_write=False)
+    monkeypatch.setattr(command, "recording_of", lambda report: recording)
+    trials = [Trial(Aim(RIVAL.site, "slow write"), each, is_injected=True) for each in verdicts]
+    sweep = SimpleNamespace(failed_without_fault=None, baseline=Run(None, [], exit_code=0), trials=trials)
+    runner = SimpleNamespace(first_report=object(), plan=SimpleNamespace(kinds=kinds))
+    assert (command._obstacle(sweep, runner, "shop.py") is None) == passes
 
 
 def test_a_fault_that_the_command_leaves_out_is_reported_as_not_tested():
