@@ -184,7 +184,7 @@ class TombstoneStatus(TypedDict, total=False):
     count: int | None
     """The number of tombstones that the node stores, or None until it has counted them after startup."""
     waiting: int
-    """The number of deleted or expiring keys in the node's memory: those that are due soon, or are blocked."""
+    """The number of deleted or expiring keys that the node is tracking in memory, to remove them later."""
     purged: int
     blocked: int
     waits_for: dict[str, int]

@@ -276,25 +276,63 @@ def test_the_next_replica_frees_a_renewed_value_on_time_while_the_primary_is_dow
     assert not has_value(world, at=b)
 
 
+# -- the status
+
+
+def waiting(world: World, at: int = 0) -> int:
+    return world.hosts[at].node.background.purge.stats()["waiting"]
+
+
+@pytest.mark.parametrize(("gc_grace_s", "in_grace"), [(6, 1), (3600, 0)])
+def test_the_status_counts_the_keys_that_are_due_within_a_pause_of_the_walk(gc_grace_s: int, in_grace: int) -> None:
+    world = walked(pause_s=600.0, gc_grace_s=gc_grace_s)
+    write(world, b"v", 0, ttl_ms=5000)
+    world.write("later", b"v", ttl_ms=HOUR_MS)
+    counts = []
+    for elapsed_s in (1.5, 3.45, 1.0, 8.0):  # the value is on disk, then due, then a tombstone, and then possibly gone
+        world.run(elapsed_s)
+        counts.append(waiting(world))
+    assert counts == [1, 1, in_grace, 0]
+
+
+def test_the_status_counts_the_indexed_keys_again_after_a_restart() -> None:
+    world = walked()
+    write(world, b"v", 0, ttl_ms=60_000)
+    world.run(1.0)
+    world.crash(0, keep_unsynced=1000)
+    world.restart(0)
+    world.run(4.5)
+    assert waiting(world) == 1
+
+
+def test_the_status_does_not_count_a_tombstone_that_a_write_has_replaced() -> None:
+    world = walked(gc_grace_s=60)
+    world.write("k", None)
+    world.run(2.0)
+    assert waiting(world) == 1
+    write(world, b"v", 0)
+    assert waiting(world) == 0
+
+
 # -- limits and faults
 
 
 @pytest.mark.slow
-def test_many_due_times_take_no_memory_and_no_walk() -> None:
+def test_many_due_times_take_little_memory_and_no_walk() -> None:
     world = walked(gc_grace_s=20)
     purge, engine = world.hosts[0].node.background.purge, world.hosts[0].engine
     for number in range(600):
         world.write(f"k{number}", b"v", ttl_ms=10_000 + 10 * number)
         world.run()
     world.run(1.0)
-    assert (purge.stats()["waiting"], len(entries(world))) == (0, 600)
+    assert (purge.stats()["waiting"], len(entries(world))) == (32, 600)
     assert not world.hosts[0].node.background.walker._requested[purge]._waiting
     for _ in range(155):
         world.run(0.1)
         assert purge.stats()["waiting"] <= 64
     assert not any(has_value(world, f"k{number}") for number in range(600))
     world.run(30.0)
-    assert purge.purged == 600
+    assert (purge.purged, purge.stats()["waiting"]) == (600, 0)
     assert list(engine.scan_meta("due/")) == []
 
 

@@ -299,6 +299,7 @@ def test_rewritten_key_is_no_longer_reported_as_blocked() -> None:
         assert tombstones(world, a)["waits_for"] == {world.config.nodes[c].id: 1}
     put(world, b"new", a, ttl_ms=19_000, timeout_ms=100)
     world.run(15.0)
+    assert tombstones(world, a)["waiting"] == 1
     assert tombstones(world, a)["waits_for"] == {}
     assert tombstones(world, a)["blocked"] == 0
 
