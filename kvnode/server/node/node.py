@@ -415,9 +415,10 @@ class Node:
     # -- changes of the ring and of the cluster file
 
     def on_nodes(self) -> None:
-        """Update the peers, rounds, hints, identities and outbound links for the nodes of a new ring."""
+        """Update the peers, rounds, recovery, hints, identities and outbound links for the nodes of a new ring."""
         self.peers.on_epoch()
         self.strong.on_epoch()  # its rounds use the new ring at once, even before this node votes there
+        self.recovery.on_epoch()
         self.hints.on_epoch()
         self.identities.on_epoch()
         self.lifecycle.check_membership()

@@ -537,6 +537,12 @@ class Registers:
                     # Its own proposal may still have been chosen and served before a crash (R65).
                     register.needs_recovery = register.latest.accepted_ballot
 
+    def require_recovery(self, is_affected: Callable[[bytes], bool]) -> None:
+        """Make each affected key with a proposal need recovery, as a key whose row is loaded with one does (R65)."""
+        for key, register in self._cache.items():
+            if register.latest.accepted_ballot and is_affected(key):
+                register.needs_recovery = max(register.needs_recovery, register.latest.accepted_ballot)
+
     def promise_all(self, base: Ballot) -> None:
         """Treat every key as having promised at least the ballot `base` (R42)."""
         self._restart_promise = max(self._restart_promise, base)

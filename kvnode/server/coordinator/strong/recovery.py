@@ -10,6 +10,8 @@ decides.
 A node that was down, cut off or frozen has also missed writes, which the other nodes replay from their hints. Until it
 has caught up (`repair.catch_up`), every key needs recovery on first use, and the scans of a starting node wait.
 
+A key's proposal also needs recovery if a new ring makes this node the key's only replica (R40).
+
 Recovery needs a quorum. For `STARTUP_GRACE_S` after startup, a node expects the others to come up. During that period,
 a request for a key with an undecided proposal waits for up to 90% of its timeout. Other requests, and all requests
 after that period, are served immediately from the state that is known to be chosen.
@@ -144,6 +146,16 @@ class Recovery:
         else:
             callback()
 
+    def on_epoch(self) -> None:
+        """Make the proposals of the keys whose only replica is now this node need recovery (R40).
+
+        An only replica usually commits a write before it is acknowledged, so its reads ignore proposals. But another
+        node may have coordinated a proposal of the previous ring, and its commit notification may never arrive.
+        """
+        view = self._peers.view
+        if any(voters.members == view.local_bit for voters in view.voters):
+            self._registers.require_recovery(lambda key: view.of_key(key).voters.members == view.local_bit)
+
     def _enqueue(self, key: bytes, until_s: float, callback: Callback) -> None:
         waiters = self._waiting.get(key)
         if waiters is not None:
@@ -249,7 +261,11 @@ class Recovery:
                 return False
             self._registers.commit(key, ballot, NO_RECORD)
             self._notify_replicas(key, ballot)
-        register.needs_recovery = NO_BALLOT
+        # The digests omit a proposal that is not on disk yet, and it may still be acknowledged afterwards (R40).
+        if register.durable.accepted_ballot < register.needs_recovery == register.latest.accepted_ballot:
+            mark("recovery-precedes-its-proposal")
+        else:
+            register.needs_recovery = NO_BALLOT
         return True
 
     def _notify_replicas(self, key: bytes, ballot: Ballot) -> None:

@@ -33,6 +33,10 @@ def joining_replica_forgets_proposals(patch: Patcher) -> None:
     patch.setattr(Resolver, "_postpone", lambda resolver, key: None)
 
 
+def only_replica_ignores_inherited_proposals(patch: Patcher) -> None:
+    patch.setattr(Recovery, "on_epoch", lambda recovery: None)
+
+
 def a_quick_restart_is_no_failure(patch: Patcher) -> None:
     patch.setattr(CatchUp, "_find_disconnected", lambda catch_up: 0)
 
