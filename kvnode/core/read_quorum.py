@@ -29,8 +29,8 @@ from functools import reduce
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version, body_is_absent, body_version
 from kvnode.core.model.crdt import is_crdt, join, make_overlay_entry
 from kvnode.core.model.dedup import has_write_intent
-from kvnode.core.model.record import NO_RECORD, KeyState, Record
-from kvnode.core.model.version import version_is_absent
+from kvnode.core.model.record import NO_RECORD, KeyState, Record, expiry_ms
+from kvnode.core.model.version import version_is_absent, version_successor
 from kvnode.core.paxos.register import Digest, exposed_body
 from kvnode.core.quorum import Voters
 
@@ -186,7 +186,7 @@ def must_include_strong_writes(voters: Voters, r: int, store_w: int) -> bool:
     return (r > 1 and voters.is_read_quorum(r)) or (store_w > 1 and store_w + r > voters.quorums.n)
 
 
-def may_miss_strong_write(states: list[KeyState], body: bytes) -> bool:
+def may_miss_strong_write(states: list[KeyState], body: bytes, now_ms: int) -> bool:
     """Return whether `states` hold an unresolved intent, or a proposal that would change the result, `body`."""
     decided = max([state.committed_ballot for state in states])
     for state in states:
@@ -196,7 +196,17 @@ def may_miss_strong_write(states: list[KeyState], body: bytes) -> bool:
             return True
         if not is_undecided or version_is_absent(proposal.version):
             continue
+        # The purge commits this tombstone only once all replicas have it, and the read would wait for a silent one.
+        if _only_frees(proposal, body, now_ms):
+            continue
         # The version of a CRDT does not show which operations it contains (R87).
         if proposal.version > body_version(body) or (is_crdt(proposal.body) and join(body, proposal.body) != body):
             return True
     return False
+
+
+def _only_frees(proposal: Record, body: bytes, now_ms: int) -> bool:
+    """Return whether `body` has expired, and `proposal` is the tombstone of that expiry (R109)."""
+    if body_is_absent(body) or is_crdt(body) or not 0 < expiry_ms(body) <= now_ms:
+        return False
+    return proposal.is_tombstone and proposal.version == version_successor(body_version(body))

@@ -100,6 +100,20 @@ def a_retry_after_the_expiry_is_not_applied_again() -> None:
     claim(put(world, b"v", a, attempt=2, **first).etag == etag, "a create was applied twice")
 
 
+def a_quorum_get_with_a_slow_clock_follows_a_strong_get() -> None:
+    # A strong get finds the value expired. The other replicas only accept its tombstone, and have a slow clock.
+    world, a, b, c = expiring()
+    for at in (b, c):
+        world.set_clock(at, -400)
+    world.run(1.01)
+    catch(world, m.Commits, source=a, optional=True)
+    assert world.read("k", a) is None
+    with world.silenced(a):
+        get = world.get("k", b, strong=False, r=2)
+        world.run(0.3)
+    claim(get.value is None, "a value returned after a strong get had found it expired")
+
+
 def starts_round(world: World, at: int, state: KeyState) -> bool:
     """Return whether the purge of node `at` starts its own round for "k" if it finds `state`."""
     node, key = world.hosts[at].node, world.row_key("k")
@@ -157,6 +171,11 @@ CASES = [
     Case("R255", a_retry_after_the_expiry_is_not_applied_again, expiry.freeing_round_drops_outcomes),
     Case("R255", a_value_that_has_not_expired_at_the_ballot_stays, expiry.freeing_round_expires_by_another_time),
     Case("R255", no_tombstone_is_anchored_until_every_replica_has_it, expiry.freeing_round_anchors_after_a_quorum),
+    Case(
+        "R31",
+        a_quorum_get_with_a_slow_clock_follows_a_strong_get,
+        expiry.read_ignores_the_tombstone_of_an_unexpired_value,
+    ),
 ]
 
 test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)
@@ -235,6 +254,16 @@ def test_no_call_waits_for_a_replica_that_freezes_in_the_round(step: str, call: 
         sent = CALLS[call](world, (a, b)[at])
         world.run(0.15)  # enough for a hedge, or for asking the other replica about the proposal
         assert sent.kind not in (None, m.Failed)
+
+
+def test_a_quorum_get_needs_no_hedge_while_a_frozen_replica_holds_up_the_tombstone() -> None:
+    world, a, b, c = expiring()
+    catch(world, *STEPS["accept"], source=a, target=c).wait(5.0)
+    with world.silenced(c):
+        get = world.get("k", b, strong=False, r=2)
+        world.run()
+        assert get.kind is m.ItemReply
+        assert get.value is None
 
 
 EVENTS = ("write", "put", "touch", "read", "late entry", "crash primary", "crash all")

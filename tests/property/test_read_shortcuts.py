@@ -288,7 +288,8 @@ def test_a_state_that_covers_a_digest_gives_the_result_of_both_states() -> None:
         if covers(local, digest, True):
             body = newest([held, other]).body
             assert newest([held]).body == body, (held, other)
-            assert may_miss_strong_write([held], body) or not may_miss_strong_write([held, other], body), (held, other)
+            alone, together = (may_miss_strong_write(states, body, now_ms=0) for states in ([held], [held, other]))
+            assert alone or not together, (held, other)
         assert not covers(local, digest, False) or held == other, "versions do not order CRDTs"
 
 

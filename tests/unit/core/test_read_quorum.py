@@ -8,10 +8,10 @@ import pytest
 from support.world import body
 from unit.core.builders import ballot, entry, holding, key_state, locked, record, set_with, without_elements
 
-from kvclient.wire.values import NO_VERSION
+from kvclient.wire.values import NO_VERSION, body_pack
 from kvnode.core.model.crdt import make_overlay_entry
 from kvnode.core.model.record import NO_RECORD, KeyState, Record
-from kvnode.core.model.version import PURGE_PLACEHOLDER
+from kvnode.core.model.version import PURGE_PLACEHOLDER, version_successor
 from kvnode.core.paxos.register import make_digest
 from kvnode.core.quorum import Quorums, Voters
 from kvnode.core.read_quorum import ReadReplies, ReadVerdict, may_miss_strong_write, must_include_strong_writes, newest
@@ -155,4 +155,18 @@ STRONG_WRITES = {
 @pytest.mark.parametrize("case", STRONG_WRITES)
 def test_a_read_notices_exactly_the_strong_writes_that_may_be_acknowledged_but_not_visible(case):
     states, may_miss = STRONG_WRITES[case]
-    assert may_miss_strong_write(states, newest(states).body) is may_miss
+    assert may_miss_strong_write(states, newest(states).body, now_ms=0) is may_miss
+
+
+@pytest.mark.parametrize(
+    ("steps", "content", "now_ms", "may_miss"),
+    [(1, b"", 50, False), (1, b"", 49, True), (2, b"", 50, True), (1, b"\0v", 50, True)],
+    ids=["its tombstone", "its tombstone, too early", "the tombstone of a renewal", "a renewal"],
+)
+def test_a_read_of_an_expired_value_ignores_only_the_proposal_of_its_tombstone(steps, content, now_ms, may_miss):
+    version = record(3).version
+    expiring = Record(body_pack(version, 50, 1, b"\0v"), b"")
+    for _ in range(steps):
+        version = version_successor(version)
+    state = holding(expiring, proposed=Record(body_pack(version, 0, 0, content), b""))
+    assert may_miss_strong_write([state], expiring.body, now_ms) is may_miss

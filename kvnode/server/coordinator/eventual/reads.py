@@ -142,7 +142,8 @@ class EventualReads:
         if not must_settle and has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, read.deadline_s)
         register = self._registers.get(key)
-        if must_settle and may_miss_strong_write([register.durable], exposed_body(register.durable)):
+        durable = register.durable
+        if must_settle and may_miss_strong_write([durable], exposed_body(durable), self._batcher.now_ms()):
             mark("local-read-finds-proposal")
             self._read_strongly(read, 1)
         else:
@@ -152,7 +153,7 @@ class EventualReads:
 
     def _on_quorum(self, read: EventualRead, states: list[KeyState], body: bytes) -> None:
         placement = read.placement
-        if not may_miss_strong_write(states, body):
+        if not may_miss_strong_write(states, body, self._batcher.now_ms()):
             self._reply(read.request, body, read)
         elif must_include_strong_writes(placement.voters, read.asked, placement.store.w):
             mark("eventual-read-finds-proposal")

@@ -1,4 +1,4 @@
-"""Mutants of the round that both frees a value and anchors its tombstone. Each drops one condition of R255."""
+"""Mutants of the round that both frees a value and anchors its tombstone. Each drops a condition of R255 or R31."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.record import NO_ENTRY, KeyState
 from kvnode.core.model.version import ballot_greatest_at, ballot_ms
 from kvnode.core.paxos import change
+from kvnode.core.read_quorum import may_miss_strong_write
 from kvnode.server.cluster.validation import holds_only, state_name
+from kvnode.server.coordinator.eventual import reads
 from kvnode.server.repair import purge_steps
 from kvnode.server.repair.purge_steps import PurgeSteps
 from scripts.harness.simulator.patching import Patcher
@@ -91,3 +93,7 @@ def freeing_round_drops_outcomes(patch: Patcher) -> None:
 def freeing_round_expires_by_another_time(patch: Patcher) -> None:
     """Compare the expiry with a time two seconds after the ballot's time."""
     _change_input(patch, lambda ballot, state: (ballot_greatest_at(timestamp_from_ms(ballot_ms(ballot) + 2000)), state))
+
+
+def read_ignores_the_tombstone_of_an_unexpired_value(patch: Patcher) -> None:
+    patch.setattr(reads, "may_miss_strong_write", lambda states, body, _: may_miss_strong_write(states, body, 1 << 62))

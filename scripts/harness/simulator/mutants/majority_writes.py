@@ -30,7 +30,7 @@ def majority_write_ignores_proposals_and_intents(patch: Patcher) -> None:
 
 
 def majority_read_ignores_proposals(patch: Patcher) -> None:
-    patch.setattr(reads, "may_miss_strong_write", lambda states, body: False)
+    patch.setattr(reads, "may_miss_strong_write", lambda states, body, now_ms: False)
 
 
 def majority_read_gives_up_on_an_intent(patch: Patcher) -> None:
