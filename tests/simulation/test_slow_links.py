@@ -15,12 +15,14 @@ from scripts.harness.simulator.run import Trial
 from scripts.harness.simulator.scenario import Action, Cluster, Fault, Scenario
 
 pytestmark = pytest.mark.patches
-ONSET_S, END_S = 0.8, 4.8
+ONSET_S, SLOW_S = 0.8, 4.0
 
 
-def reports_and_excuses(fault: Fault, nodes: int = 3) -> tuple[list[float], list[tuple[float, float]]]:
+def reports_and_excuses(
+    fault: Fault, nodes: int = 3, onset_s: float = ONSET_S
+) -> tuple[list[float], list[tuple[float, float]]]:
     """Return the times at which a node reports no quorum during `fault`, and the periods that excuse that."""
-    fault = replace(fault, at_ms=1000 * ONSET_S, for_ms=1000 * (END_S - ONSET_S))
+    fault = replace(fault, at_ms=1000 * onset_s, for_ms=1000 * SLOW_S)
     trial = Trial(Scenario(1, Cluster(nodes), ((Action("get", ("s0",)),),), (fault,)))
     try:
         return trial.world.run(_watch(trial.nemesis, trial.context.promises))
@@ -46,6 +48,12 @@ async def _watch(nemesis: Nemesis, promises: PromiseCheck) -> tuple[list[float],
 def test_links_that_delay_heartbeats_excuse_each_true_report(nodes: int) -> None:
     reports_s, ((from_s, until_s),) = reports_and_excuses(Fault("slow node", 0, 0, (0,), 1000), nodes)
     assert from_s < min(reports_s) <= max(reports_s) < until_s
+
+
+def test_the_excuse_ends_with_the_first_late_replies_if_the_links_stay_open() -> None:
+    # The links become slow just after a heartbeat, so the node is never silent for long enough to close them.
+    reports_s, ((from_s, until_s),) = reports_and_excuses(Fault("slow node", 0, 0, (0,), 1000), onset_s=1.2)
+    assert from_s < min(reports_s) <= max(reports_s) < until_s < from_s + 3.0
 
 
 @pytest.mark.parametrize(
