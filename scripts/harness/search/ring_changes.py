@@ -2,7 +2,7 @@
 
 With N = 3, n3 alone acknowledges a write, and n4 then takes its place. A read with R = 3 may miss the write until every
 node has finished the change, and must find it from then on. Likewise, n3 may answer a read with R = 1 from its old copy
-until it learns of the new ring.
+until it learns of the new ring. The same holds with N = 1.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class RingChanges:
         self._observe()
         for call, outdated_keys in self._outdated_keys.items():
             for each in (operations[at] for at in call.indexes):
-                if each.copies != 1 or self._cluster.start.n == 1:
+                if each.copies != 1:
                     continue
                 if each.may_change and each.key in self._moved_keys[call]:
                     self._excused_writes.add(each.index)
