@@ -84,7 +84,9 @@ NO_RACE: Final[dict[Kind, Verdict]] = {
     ),
 }
 """The verdict for a program that fails after a held write, but not because the write was overtaken."""
-_NOT_INJECTED: Final = Verdict("not tested", "The program did not make this call again, so the fault was not injected.")
+_NOT_INJECTED: Final = Verdict(
+    "not tested", "The fault was not injected, because the program did not repeat this call with the same result."
+)
 
 
 def lock_names(calls: Sequence[Call], baseline: Run) -> set[str]:
