@@ -51,12 +51,14 @@ def ring_change_warning(stores: Iterable[tuple[str, Fields]]) -> str:
         return ""
     return (
         f"{_name_stores(names)}: until every node has finished this change, a read can miss a write although"
-        ' W + R > N; to prevent that, make both W and R majorities, or use the level "quorum"'
+        ' W + R > N; to prevent that, use the level "quorum", or make both W and R majorities of at least 2'
     )
 
 
 def _overlaps_without_majorities(fields: Fields) -> bool:
     settings = parse_settings(dict(fields))
+    if settings.replicas == 1:  # a W or R of 1 is never a joint quorum, but these two levels are strong here (R215)
+        return settings.consistency not in ("quorum", "strong")
     w, r = default_quorums(settings)
     return w + r > settings.replicas and min(w, r) < settings.majority
 

@@ -242,6 +242,12 @@ def test_a_ring_change_names_only_the_stores_that_overlap_without_majorities(wor
     assert stale_read_warnings(capsys) == ["stores 'a', 'b'"]
 
 
+def test_a_ring_change_names_a_store_with_one_replica_unless_its_level_is_quorum_or_strong(world, capsys):
+    stores = {level: {"replicas": 1, "consistency": level} for level in ("eventual", "quorum", "strong")}
+    assert apply(file(2.0, **stores), dry_run=True) == 0
+    assert stale_read_warnings(capsys) == ["store 'eventual'"]
+
+
 def test_the_settings_in_effect_get_a_warning_only_when_the_ring_changes(world, capsys):
     assert apply(file(a={"w": 3})) == 0
     assert stale_read_warnings(capsys) == []
