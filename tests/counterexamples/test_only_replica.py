@@ -28,14 +28,14 @@ def the_first_read_includes_a_write_of_the_joint_ring() -> None:
     world = moving()
     assert put(world, b"new", OLD).kind is m.Applied
     world.finish_change(OLD, NEW)
-    claim(world.read("k", NEW, strong=False) == b"new", "the only replica missed an acknowledged write")
+    claim_that_the_put_is_read(world)
 
 
-@pytest.mark.reaches("recovery-precedes-its-proposal")
-def a_read_includes_a_write_that_reached_the_disk_after_the_ring() -> None:
-    # The new replica accepts a put while it is writing the final ring, and serves a read before that put is on disk.
-    # The old replica is still in the joint ring, and then acknowledges the put.
-    world = moving()
+def read_while_a_put_is_written(world, earlier, *, is_catching_up=False):
+    """Let the new replica accept a put while it is writing the final ring, and serve a read before that put is on disk.
+
+    The old replica is still in the joint ring, and then acknowledges the put.
+    """
     node = world.hosts[NEW].node
     accepts = catch(world, m.Accept, m.AcceptBatch, target=NEW)
     call = world.put("k", b"new", OLD)
@@ -48,11 +48,49 @@ def a_read_includes_a_write_that_reached_the_disk_after_the_ring() -> None:
     world.run()
     while node.view.membership.is_joint:
         step_disk(world, NEW)
-    assert world.read("k", NEW, strong=False) == b"old"
+    if is_catching_up:
+        node.registers.await_backlog(1 << OLD)
+    assert world.read("k", NEW, strong=False) == earlier
     world.release_disk(NEW)
     world.run()
     assert call.kind is m.Applied
+
+
+def claim_that_the_put_is_read(world):
     claim(world.read("k", NEW, strong=False) == b"new", "the only replica missed an acknowledged write")
+
+
+def a_read_includes_a_write_that_reached_the_disk_after_the_ring() -> None:
+    world = moving()
+    read_while_a_put_is_written(world, b"old")
+    claim_that_the_put_is_read(world)
+
+
+def after_two_puts():
+    """Return a world in which a strong read has committed the first put while the second was being written."""
+    world = moving()
+    assert put(world, b"first", OLD).kind is m.Applied
+    world.run(0.1)
+    read_while_a_put_is_written(world, b"first")
+    return world
+
+
+@pytest.mark.reaches("recovery-precedes-its-proposal")
+def test_a_read_includes_such_a_write_although_the_previous_one_was_recovered():
+    claim_that_the_put_is_read(after_two_puts())
+
+
+def test_such_a_write_is_decided_without_a_read_although_the_previous_one_was_committed_after_it():
+    world = after_two_puts()
+    assert world.register(NEW, "k").latest.accepted_ballot
+    world.run(1.0)
+    assert not world.register(NEW, "k").latest.accepted_ballot
+
+
+def test_a_read_includes_such_a_write_although_the_replica_was_catching_up():
+    world = moving()
+    read_while_a_put_is_written(world, b"old", is_catching_up=True)
+    claim_that_the_put_is_read(world)
 
 
 CASES = [

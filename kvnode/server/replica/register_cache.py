@@ -372,7 +372,8 @@ class Registers:
         verdict = register.commit(ballot, record)
         if verdict is Verdict.DONE:
             self.notify(key, before, register.latest)
-            self.undecided.forget(key)
+            if was_held or not register.latest.accepted_ballot:  # a newer proposal stays undecided
+                self.undecided.forget(key)
             if register.needs_recovery and register.needs_recovery <= ballot:
                 register.needs_recovery = NO_BALLOT
             register.is_dirty = True

@@ -261,12 +261,22 @@ class Recovery:
                 return False
             self._registers.commit(key, ballot, NO_RECORD)
             self._notify_replicas(key, ballot)
-        # The digests omit a proposal that is not on disk yet, and it may still be acknowledged afterwards (R40).
-        if register.durable.accepted_ballot < register.needs_recovery == register.latest.accepted_ballot:
+        self._mark_recovered(key)
+        return True
+
+    def _mark_recovered(self, key: bytes) -> None:
+        """Let reads trust the key's local state, unless this only replica is still writing an inherited proposal.
+
+        A recovery does not see a proposal that is not on disk yet, and another node may still acknowledge it (R40).
+        """
+        register = self._registers.get(key)
+        view = self._peers.view
+        is_unwritten = register.durable.accepted_ballot < register.latest.accepted_ballot
+        if register.needs_recovery and is_unwritten and view.of_key(key).voters.members == view.local_bit:
             mark("recovery-precedes-its-proposal")
+            register.needs_recovery = register.latest.accepted_ballot
         else:
             register.needs_recovery = NO_BALLOT
-        return True
 
     def _notify_replicas(self, key: bytes, ballot: Ballot) -> None:
         """Send the commit notification in place of the proposal's coordinator, which may have failed (R185)."""
@@ -301,7 +311,7 @@ class Recovery:
             mark("recovery-round-fails")
             self._retry_later(key)
         else:
-            self._registers.get(key).needs_recovery = NO_BALLOT
+            self._mark_recovered(key)
             self._finish(key, is_known=True)
 
     def _retry_later(self, key: bytes) -> None:
