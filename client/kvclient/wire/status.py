@@ -184,7 +184,7 @@ class TombstoneStatus(TypedDict, total=False):
     count: int | None
     """The number of tombstones that the node stores, or None until it has counted them after startup."""
     waiting: int
-    """The number of deleted or expiring keys that the node is tracking in memory, to remove them later."""
+    """The number of deleted or expiring keys that the node will soon check for removal, up to `purge_keys_max`."""
     purged: int
     blocked: int
     waits_for: dict[str, int]

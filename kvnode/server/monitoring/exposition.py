@@ -73,7 +73,7 @@ _METRICS: Final = (
     (
         "kvnode_purge_scheduled",
         "tombstones.waiting",
-        "Deleted or expiring keys that this node has scheduled in memory.",
+        "Deleted or expiring keys that this node will soon check for removal.",
     ),
     ("kvnode_tombstones_blocked", "tombstones.blocked", "Tombstones whose purge is waiting for another replica."),
     ("kvnode_tombstones_purged_total", "tombstones.purged", "Tombstones that this node has purged from all replicas."),
