@@ -291,7 +291,7 @@ class Run:
 
         rounds = [await self._closed_loop(cluster, put) for _ in range(3)]
         self._put = sorted(rounds, key=lambda result: result.ops_per_s)[1]
-        self.figures.note("Nodes' CPU time for a strong put", f"{_nodes_us(self._put):,.0f} µs")
+        self.figures.note("Nodes' CPU time for a strong put on an empty cluster", f"{_nodes_us(self._put):,.0f} µs")
 
     async def measure_online_restore(self, cluster: Cluster) -> None:
         """Measure `kvnode restore`."""
