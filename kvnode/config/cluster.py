@@ -198,7 +198,7 @@ class Config:
             (f"[stores.{format_value(name)}]", _store_keys(store, default)) for name, store in self.stores.items()
         ]
         tables += [("[gateway]", _used_keys(self.gateway)), ("[security]", _used_keys(self.security))]
-        tables += [("[metrics]", _used_keys(self.metrics)), ("[limits]", _limit_keys(self.limits))]
+        tables += [("[metrics]", _metrics_keys(self.metrics)), ("[limits]", _limit_keys(self.limits))]
         tables += [(f"[users.{format_value(name)}]", vars(user)) for name, user in self.users.items()]
         return "\n\n".join(format_table(heading, keys) for heading, keys in tables if keys) + "\n"
 
@@ -597,6 +597,11 @@ def _is_same_value(one: object, other: object) -> bool:
 
 def _used_keys(settings: object) -> dict[str, Any]:
     return without_unused(type(settings), to_table(settings))
+
+
+def _metrics_keys(metrics: MetricsConfig) -> dict[str, Any]:
+    """Return the keys of [metrics], without a `port` that is not set, for which the file has no value."""
+    return {key: value for key, value in _used_keys(metrics).items() if (key, value) != ("port", MetricsConfig.port)}
 
 
 def _limit_keys(limits: Limits) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from typing import Any, TypedDict, Unpack
 
 from kvclient import units
 from kvclient.errors import ConfigError
+from kvclient.wire.client_messages import MIN_VERSION
 from kvclient.wire.values import STORE_BYTES_MAX
 
 _SPEC = "spec"
@@ -56,9 +57,10 @@ class Spec:
     allows_zero: bool = False
     """Whether 0 is accepted although it is below `low`."""
     since: int = 0
-    """The first feature version (`client_messages.VERSION`) that accepts the setting with its default.
+    """The feature version (`client_messages.VERSION`) that added the setting.
 
-    Such a setting is written only where it is used, because an earlier release rejects it (R197).
+    While the previous release lacks the setting, it is written only where it is used (R197). After that, only a store
+    setting needs `since`, because backups from before that version lack it.
     """
     is_inherited: bool = True
     """Whether other stores take the value from [stores.default]."""
@@ -173,9 +175,9 @@ def newer_defaults(table: type, version: int = 0) -> dict[str, Any]:
     return {key: item.default for key, (item, spec) in table_fields(table).items() if spec.since > version}
 
 
-def without_unused(table: type, values: Mapping[str, Any], version: int = 0) -> dict[str, Any]:
-    """Return `values` without the settings that are newer than `version` and have their defaults (R197)."""
-    unused = newer_defaults(table, version)
+def without_unused(table: type, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `values` without the settings that the previous release lacks, if they have their defaults (R197)."""
+    unused = newer_defaults(table, MIN_VERSION)
     return {key: value for key, value in values.items() if value != unused.get(key, MISSING)}
 
 

@@ -50,7 +50,6 @@ def test_a_store_that_cannot_evict_is_rejected(text, reason):
         parse("[stores.cache]\n" + text)
 
 
-def test_a_saved_file_names_a_budget_only_if_there_is_one():
-    assert "when_full" not in parse("").to_toml()
+def test_a_saved_file_keeps_a_budget():
     parsed = parse("[stores.cache]\n" + EVICTS)
     assert config.parse(parsed.to_toml(), Path("/data")).stores == parsed.stores
