@@ -6,7 +6,6 @@ import textwrap
 from collections.abc import Mapping
 from typing import Any
 
-from kvclient.net.addressing.files import OVERRIDABLE
 from kvnode.config.cluster import Config, format_store
 from kvnode.config.descriptions import INTRODUCTION, Setting, describe, describe_edits
 from kvnode.config.schema import format_table, format_value, to_table
@@ -15,8 +14,6 @@ from kvnode.config.tables import DEFAULT_STORE, TABLES, ClusterTable, NodeConfig
 _NODE_KEYS = ("id", "host", "port", "zone")
 _RARE_NODE_KEYS = ("listen", "weight")
 _STORE_KEYS = ("replicas", "w", "r", "consistency", "concurrency")
-_OVERRIDABLE_KEYS = ("data_dir", "w", "r", "durability")
-_OVERRIDABLE_NOTE = f"# A script may add a second line for anything marked {OVERRIDABLE}; the added line then applies."
 _WIDTH = 120
 _METRICS_PORT = 9401
 _USERS = """\
@@ -64,8 +61,6 @@ def cluster_file(config: Config, title: str, *, is_full: bool) -> str:
         elif values:
             parts.append(_short_table(shown, describe(table) if table is StoreConfig else {}, values))
         parts += following.get(heading, [])
-    if any(OVERRIDABLE in part for part in parts):
-        parts[0] += f"\n{_OVERRIDABLE_NOTE}"
     return "\n\n".join(parts) + "\n"
 
 
@@ -75,10 +70,7 @@ def _node_keys(node: NodeConfig) -> dict[str, Any]:
 
 
 def _store_table(name: str, store: StoreConfig) -> str:
-    if store.type != StoreConfig.type:
-        return format_store(name, {"type": store.type})
-    heading = format_store(name, {})
-    return heading if name == "statestore" else f"{heading}  # {OVERRIDABLE}"  # every release wrote that table
+    return format_store(name, {} if store.type == StoreConfig.type else {"type": store.type})
 
 
 def _short_table(heading: str, settings: Mapping[str, Setting], values: Mapping[str, Any]) -> str:
@@ -90,8 +82,6 @@ def _short_table(heading: str, settings: Mapping[str, Setting], values: Mapping[
         if key in settings:
             hints = [f'or "{choice}"' for choice in settings[key].spec.choices if choice != value]
             hints = hints or [settings[key].description.partition(".")[0]]
-        if key in _OVERRIDABLE_KEYS:
-            hints.append(OVERRIDABLE)
         lines.append(f"{line:27} # {' '.join(hints)}" if hints else line)
     return "\n".join(lines)
 

@@ -109,24 +109,9 @@ def test_a_deeply_nested_argument_is_refused_instead_of_stored_as_text(depth: in
         encode(jsonl.parse_value("[" * depth + "]" * depth))
 
 
-def test_a_marked_line_yields_only_to_the_same_setting() -> None:
-    marked = f"w = 2  # {files.OVERRIDABLE}"
-    assert files.parse_toml(f"[a]\n{marked}\nw = 3\n[b]\n{marked}") == {"a": {"w": 3}, "b": {"w": 2}}
-    with pytest.raises(ConfigError, match="twice"):  # without its heading, the setting would move to [a]
-        files.parse_toml(f"[a]\n[b]  # {files.OVERRIDABLE}\nw = 2\n[b]")
-
-
-@pytest.mark.parametrize("before", ['text = """', "]" * 5000], ids=["open string", "closing brackets"])
-def test_the_search_for_overridden_lines_parses_no_deeply_nested_line(before: str) -> None:
-    with pytest.raises(ConfigError, match="not valid TOML"):
-        files.parse_toml(f"{before}\na = {'[' * 5000}")
-
-
-def test_a_line_of_a_string_overrides_no_setting() -> None:
-    text = f"w = 2  # {files.OVERRIDABLE}\nr = 2  # {files.OVERRIDABLE}\ntext = '''\nw = 1\n'''\nr = 3"
-    assert files.parse_toml(text) == {"w": 2, "r": 3, "text": "w = 1\n"}
-
-
-@pytest.mark.parametrize("space", [" ", "\t"])
-def test_a_marked_line_may_end_with_whitespace(space: str) -> None:
-    assert files.parse_toml(f"w = 2  # {files.OVERRIDABLE}{space}\nw = 3") == {"w": 3}
+@pytest.mark.parametrize("repeated", ["w = 3", "[stores.sets]"])
+def test_a_repeated_key_is_refused_with_its_line(repeated: str) -> None:
+    """The comments are those that `kvnode init` of release 0.12 wrote. The last line has no line break."""
+    text = f"[stores.sets]  # (unless set again)\n[stores.default]\nw = 1  # (unless set again)\n{repeated}"
+    with pytest.raises(ConfigError, match=r"line 4\b.*stated twice"):
+        files.parse_toml(text)

@@ -12,7 +12,6 @@ import json
 import logging
 import os
 import re
-from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
@@ -29,11 +28,6 @@ TOML_WORD_CHARS_MAX = 1000
 """Maximum length of a number or an unquoted key in a TOML file.
 
 The limit is needed because Python cannot print an integer of more than 4,300 digits.
-"""
-OVERRIDABLE = "(unless set again)"
-"""Ends the comment of a setting, or of an empty table, that the file may state a second time.
-
-`kvnode init` marks the lines that only some releases wrote, because some scripts replace them and others add them.
 """
 
 _MARKS = (  # UTF-32 comes first, because its little-endian mark starts with that of UTF-16
@@ -93,21 +87,16 @@ def read_text(path: str | os.PathLike[str]) -> str:
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Parse TOML, in which `OVERRIDABLE` lines may have a duplicate. Raises ConfigError."""
-    _check_limits(text)
-    text = text.removeprefix("\ufeff")
-    with suppress(ValueError):
-        return _load_toml(text)
-    try:
-        return _load_toml(_without_overridden(text))
-    except ValueError as error:
-        raise ConfigError(f"not valid TOML: {error}") from error
-
-
-def _load_toml(text: str) -> dict[str, Any]:
+    """Parse TOML. Raises ConfigError."""
     import tomllib  # it is slow to import, and a client that is given addresses never needs it
 
-    return tomllib.loads(text)
+    _check_limits(text)
+    try:
+        return tomllib.loads(text.removeprefix("\ufeff") + "\n")  # an error in an unterminated line has no line number
+    except ValueError as error:
+        raise ConfigError(
+            f"not valid TOML: {error}; correct the syntax, or remove a setting or table that is stated twice"
+        ) from error
 
 
 def _check_limits(text: str) -> None:
@@ -122,45 +111,6 @@ def _check_limits(text: str) -> None:
         raise ConfigError(f"not valid TOML: nested deeper than the limit of {TOML_NESTING_MAX} levels")
     if re.search(rf"\b\w{{{TOML_WORD_CHARS_MAX + 1}}}", bare):
         raise ConfigError(f"not valid TOML: a key or number exceeds the limit of {TOML_WORD_CHARS_MAX:,} characters")
-
-
-def _without_overridden(text: str) -> str:
-    """Blank each `OVERRIDABLE` line whose setting or table is also stated by an unmarked line."""
-    lines = text.split("\n")
-    table = ""
-    heading_at = -1
-    marked: dict[tuple[str, str], int] = {}
-    stated = set()
-    # A line inside a multi-line string may look like a setting.
-    outside_strings = re.sub(_STRING_OR_COMMENT, _empty_if_multiline, text)
-    for number, line in enumerate(outside_strings.split("\n")):
-        _check_limits(line)
-        try:
-            parsed = _load_toml(line)
-        except ValueError:
-            continue
-        if not parsed:
-            continue
-        if line.lstrip().startswith("["):
-            table = repr(parsed)
-            key = ""
-            heading_at = number
-        else:
-            key = next(iter(parsed))
-            if marked.get((table, "")) == heading_at:  # a marked table that has settings must keep its heading
-                del marked[table, ""]
-        if line.rstrip().endswith(OVERRIDABLE):
-            marked[table, key] = number
-        else:
-            stated.add((table, key))
-    for name in stated.intersection(marked):
-        lines[marked[name]] = ""
-    return "\n".join(lines)
-
-
-def _empty_if_multiline(match: re.Match[str]) -> str:
-    breaks = match[0].count("\n")
-    return '""' + "\n" * breaks if breaks else match[0]
 
 
 def resolve_path(folder: Path, text: str) -> Path:
