@@ -49,31 +49,15 @@ _NOT_ASCII = re.compile(r"[^\x00-\x7f]+")
 _WORD = re.compile(r" *(?:`[^`]*`|[^ ])+")
 """Matches a word and the spaces before it. A command in backticks is one word, so that it can be copied."""
 _UNITS = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
-_ESCAPE = "kvnode.escape"
-"""The name under which `_escape` is registered as a codec error handler."""
 _advisers: list[Callable[[str], str]] = []
 """The functions given to `advising`, of which the last applies."""
 
 
-def _json_escaped(characters: str) -> str:
-    r"""Return `characters` as JSON escape sequences, such as \u00e9.
-
-    Python's "backslashreplace" is unsuitable because it writes \xe9 and \U0001fad6, which are invalid in JSON.
-    """
-    return json.dumps(characters)[1:-1]
-
-
-def _escape(error: UnicodeError) -> tuple[str, int]:
-    assert isinstance(error, UnicodeEncodeError)
-    return _json_escaped(error.object[error.start : error.end]), error.end
-
-
 def configure_streams() -> None:
     """Make stdout and stderr escape the characters that their encoding lacks, for all code that writes text to them."""
-    codecs.register_error(_ESCAPE, _escape)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors=_ESCAPE)
+            stream.reconfigure(errors="backslashreplace")
 
 
 def is_terminal(stream: IO[str] | None) -> bool:
@@ -103,18 +87,31 @@ def echo(text: str = "", *, err: bool = False) -> None:
     Piped stdout is left unchanged. Characters that the stream cannot encode are escaped too (`configure_streams`).
     """
     stream = sys.stderr if err else sys.stdout
-    encoding = codecs.lookup(getattr(stream, "encoding", None) or "utf-8").name
-    # click writes UTF-8 to an ASCII stream. That loses nothing in a pipe, but a terminal cannot display it.
-    is_ascii_only = encoding != "utf-8" if isinstance(text, JsonText) else encoding == "ascii" and is_terminal(stream)
+    is_json = isinstance(text, JsonText)
     if not isinstance(text, SafeText) and (err or is_terminal(stream)):
         text = sanitize(text)
-    if is_ascii_only:
-        text = _NOT_ASCII.sub(lambda found: _json_escaped(found[0]), text)
+    if is_json:
+        text = encodable_json(text, stream)
+    elif _encoding(stream) == "ascii" and is_terminal(stream):
+        # click writes UTF-8 to an ASCII stream. That loses nothing in a pipe, but a terminal cannot display it.
+        text = text.encode("ascii", "backslashreplace").decode()
     if not err and (queue := logs.writer()):  # a supervisor prints on its event loop
         queue.print(text)
         return
     # During a progress bar, rich's proxy prints above the bar. click would bypass it, and append the text to the bar.
     click.echo(text, stream if err and hasattr(stream, "rich_proxied_file") else None, err=err, color=True)
+
+
+def encodable_json(text: str, stream: IO[str] | None) -> str:
+    r"""Return JSON `text` unchanged for a UTF-8 stream, and in ASCII for any other.
+
+    The stream's own escapes, such as \xe9 and \U0001fad6, would be invalid in JSON.
+    """
+    return text if _encoding(stream) == "utf-8" else _NOT_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text)
+
+
+def _encoding(stream: IO[str] | None) -> str:
+    return codecs.lookup(getattr(stream, "encoding", None) or "utf-8").name
 
 
 def try_echo(text: str) -> None:

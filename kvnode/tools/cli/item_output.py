@@ -52,7 +52,7 @@ def etag_text(etag: str) -> str:
 
 def key_text(key: str) -> str:
     """Format a key for one line of a listing. A key with unprintable characters is shown as a JSON string."""
-    return key if key.isprintable() else output.as_json(key)
+    return key if key.isprintable() else output.encodable_json(output.as_json(key), sys.stdout)
 
 
 def item_line(item: Item, values: bool, as_json: bool) -> str:
@@ -66,7 +66,7 @@ def item_line(item: Item, values: bool, as_json: bool) -> str:
     if as_json:
         return JsonText(jsonl.item_json(item))
     key = key_text(item.key)
-    return f"{key}\t{jsonl.dump_value(item)}" if values else key
+    return f"{key}\t{output.encodable_json(jsonl.dump_value(item), sys.stdout)}" if values else key
 
 
 def print_change(key: str, item: Item | None, as_json: bool) -> None:

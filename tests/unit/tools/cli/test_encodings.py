@@ -70,6 +70,11 @@ def test_json_is_ascii_and_lossless(run: Run, item: Item) -> None:
     assert parse(item, "put", TEXT, "1", "--json")["key"] == TEXT
 
 
+def test_the_value_column_of_a_listing_is_valid_json(run: Run, item: Item) -> None:
+    _, out, _ = run({TEXT: item}, "get", "--snapshot", TEXT)
+    assert json.loads(out.partition(b"\t")[2]) == TEXT
+
+
 def test_a_raw_value_is_not_converted(run: Run, item: Item) -> None:
     code, out, _ = run(item, "get", TEXT, "--raw")
     assert (code, out.removesuffix(b"\n")) == (0, TEXT.encode())
