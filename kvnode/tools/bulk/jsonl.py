@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import codecs
 import json
 import re
 from collections.abc import Callable, Collection
@@ -28,7 +29,6 @@ import msgspec
 from kvclient import InvalidRequest, Item, RawJson
 from kvclient.content import NESTING_MAX, checked_json, raw_json_at
 from kvclient.internal import item_content, item_expires_ms
-from kvclient.net.addressing.files import marked_encoding
 from kvclient.wire.values import TAG_JSON
 from kvnode.tools.admin.output import as_json
 
@@ -113,18 +113,20 @@ def read_value(file: IO[bytes]) -> bytes:
 def parse_value_bytes(data: bytes, kind: str | None = None, bytes_max: int = VALUE_BYTES_MAX) -> Any:
     """Convert file content to the value to store: bytes, unless `kind` is "json" or "text".
 
-    Text is UTF-8 unless it has a byte order mark, which is not stored. Raises InvalidRequest.
+    Text must be UTF-8, and its byte order mark is not stored. Raises InvalidRequest.
     """
     if kind in (None, "bytes"):
         return data
+    size = len(data.removeprefix(codecs.BOM_UTF8))
+    if size > bytes_max:  # parsing would take many times the size in memory
+        raise InvalidRequest(f"the value is too large: {size:,} bytes, limit {bytes_max:,}")
     try:
-        if encoding := marked_encoding(data):
-            data = data.decode(encoding).encode()
-        if len(data) > bytes_max:  # parsing would take many times the size in memory
-            raise InvalidRequest(f"the value is too large: {len(data):,} bytes, limit {bytes_max:,}")
-        return parse_value(data.decode(), kind)
+        return parse_value(data.decode("utf-8-sig"), kind)
     except UnicodeDecodeError as error:
-        raise InvalidRequest(f"the value is not UTF-8 text: {error.reason} at byte {error.start}") from error
+        raise InvalidRequest(
+            f"the value is not UTF-8 text: {error.reason} at byte {error.start}; save it as UTF-8, or store it"
+            " unchanged with --as bytes"
+        ) from error
 
 
 def parse_untyped(data: bytes, kind: str | None, bytes_max: int, note: Callable[[str], None]) -> Any:
@@ -136,7 +138,7 @@ def parse_untyped(data: bytes, kind: str | None, bytes_max: int, note: Callable[
     if kind == "json" and not data:  # an empty cell, or a folder in Consul
         note("some values are empty, and are stored as null")
         return RawJson("null")
-    if kind in ("json", "text") and marked_encoding(data):
+    if kind in ("json", "text") and data.startswith(codecs.BOM_UTF8):
         note("some values start with a byte order mark, which is removed; --as bytes keeps it")
     return parse_value_bytes(data, kind, bytes_max)
 

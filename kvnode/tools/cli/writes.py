@@ -58,8 +58,8 @@ def put(
     """Store VALUE under KEY and print the new ETag.
 
     VALUE is stored as JSON if it parses as JSON (`1`, `true`, `{"a": 1}`), and as text otherwise (`hello`). Use --as to
-    override this. Input from stdin (VALUE "-") or --file is stored as bytes unless --as is json or text. Put `--`
-    before a VALUE that starts with a dash: `kvnode put temperature -- -5`.
+    override this. Input from stdin (VALUE "-") or --file is stored as bytes unless --as is json or text, for which it
+    must be UTF-8. Put `--` before a VALUE that starts with a dash: `kvnode put temperature -- -5`.
     """
     from kvnode.tools.bulk import jsonl
 

@@ -78,10 +78,9 @@ def test_missing_or_empty_token_file_is_rejected(tmp_path: Path, monkeypatch: py
     monkeypatch.setenv("DAPR_API_TOKEN_FILE", str(file := tmp_path / "token"))
     with pytest.raises(ConfigError, match="cannot be read"):
         GatewayConfig().token()
-    for content in (b"\n", b"\xff\xfe"):
-        file.write_bytes(content)
-        with pytest.raises(ConfigError, match="contains no token"):
-            GatewayConfig().token()
+    file.write_text("\n")
+    with pytest.raises(ConfigError, match="contains no token"):
+        GatewayConfig().token()
     file.write_text("secret\n")
     assert GatewayConfig().token() == "secret"
 

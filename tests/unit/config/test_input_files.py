@@ -16,7 +16,6 @@ from kvnode.dapr import component_files
 from kvnode.tools.bulk import jsonl
 from kvnode.tools.cli import app, transact
 
-ENCODINGS = ["utf-8-sig", "utf-16", "utf-32"]
 COMPONENT = "kind: Component\nmetadata: {name: orders}\nspec: {type: state.kvnode}\n"
 HOSTILE_TOML = {
     "brackets": "a = " + "[" * 100_000 + "]" * 100_000,
@@ -34,17 +33,34 @@ HOSTILE_YAML = {
 }
 
 
-@pytest.mark.parametrize("encoding", ENCODINGS)
-def test_files_with_a_byte_order_mark_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
+def test_utf8_files_from_windows_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     expected, file = config.local(3, tmp_path), tmp_path / "cluster.toml"
-    file.write_text(expected.to_toml(), encoding, newline="\r\n")
+    file.write_text(expected.to_toml(), "utf-8-sig", newline="\r\n")
     assert config.load(file) == expected
     assert len(parse_seeds(file).addresses) == 3
-    file.write_text("secret\r\n", encoding)
+    file.write_text("secret\r\n", "utf-8-sig")
     monkeypatch.setenv("KVNODE_TOKEN_FILE", str(file))
     assert credentials.token_in_file("KVNODE_TOKEN_FILE") == "secret"
+    assert jsonl.parse_value_bytes("[1]".encode("utf-8-sig"), "json") == "[1]"
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-32", "cp1252"])
+def test_a_file_in_another_encoding_is_refused_with_the_remedy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str
+) -> None:
+    file = tmp_path / "saved"
+    file.write_text("# Zoë\n", encoding)
+    monkeypatch.setenv("KVNODE_TOKEN_FILE", str(file))
+    for read in (config.load, parse_seeds, lambda _: credentials.token_in_file("KVNODE_TOKEN_FILE")):
+        with pytest.raises(ConfigError, match="save it as UTF-8"):
+            read(file)
+    with pytest.raises(InvalidRequest, match="save it as UTF-8"):
+        jsonl.parse_value_bytes(file.read_bytes(), "text")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32"])
+def test_a_transaction_is_decoded_like_an_import(encoding: str) -> None:
     assert transact.read_lines(io.BytesIO("\n{}".encode(encoding))) == [(2, b"{}")]
-    assert jsonl.parse_value_bytes("[1]".encode(encoding), "json") == "[1]"
 
 
 def test_a_component_file_may_have_an_uppercase_extension(tmp_path: Path) -> None:
@@ -57,13 +73,18 @@ def test_toml_beyond_a_limit_is_refused_by_node_and_client(tmp_path: Path, name:
     file = tmp_path / "cluster.toml"
     file.write_text(HOSTILE_TOML[name])
     for read in (config.load, parse_seeds):
-        with pytest.raises(ConfigError, match="the limit of"):
+        with pytest.raises(ConfigError, match=r"the limit of|nested too deeply"):
             read(file)
 
 
-def test_strings_and_comments_do_not_count_as_nesting() -> None:
-    deep = "[a." * 100
-    assert files.parse_toml(f'a = \'{deep}\' # {deep}\nb = """\\"\n{deep}"""') == {"a": deep, "b": f'"\n{deep}'}
+def test_a_value_that_is_too_deep_to_quote_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError):  # the message depends on how deep this version of Python can print
+        config.parse("[cluster]\nname = " + ("{" + "a." * 20 + "a = ") * 100 + "1" + "}" * 100, tmp_path)
+
+
+def test_long_lines_and_rows_of_dots_are_within_the_limits() -> None:
+    hosts = [f"10.0.0.{number}" for number in range(256)]
+    assert files.parse_toml(f"# {'.' * 100}\n# {'. ' * 100}\nhosts = {hosts}") == {"hosts": hosts}
 
 
 @pytest.mark.parametrize("name", HOSTILE_YAML)

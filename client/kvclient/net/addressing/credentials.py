@@ -120,8 +120,8 @@ def token_in_file(variable: str) -> str:
         token = read_text(file).strip()
     except OSError as error:
         raise ConfigError(f"{variable} is {file}, which cannot be read: {error.strerror}") from error
-    except ConfigError:
-        token = ""
+    except ConfigError as error:
+        raise ConfigError(f"{variable} is {file}, but {error}") from error
     if not token:  # a user who names a token file does not intend to connect anonymously
         raise ConfigError(f"{variable} is {file}, which contains no token: expected one line of text")
     return token

@@ -6,14 +6,12 @@ than a fixed limit.
 
 from __future__ import annotations
 
-import codecs
 import errno
 import json
 import logging
 import os
 import re
 from functools import lru_cache
-from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -23,28 +21,14 @@ _log = logging.getLogger("kvclient")
 FILE_BYTES_MAX = 1 << 20
 JSON_BYTES_MAX = 4 << 20
 """Size limit of a JSON state file. The largest such file lists an address for each pair of 256 nodes, about 2 MiB."""
-TOML_NESTING_MAX = 32
-TOML_WORD_CHARS_MAX = 1000
-"""Maximum length of a number or an unquoted key in a TOML file.
+TOML_KEY_PARTS_MAX = 32
+TOML_WORD_CHARS_MAX = 2000
+_TOML_KEY_PART = r"""[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+"""
+_TOML_TOO_LONG = rf"(?:\.{_TOML_KEY_PART}){{{TOML_KEY_PARTS_MAX}}}|\b\w{{{TOML_WORD_CHARS_MAX + 1}}}"
+"""Matches a dotted key or a number beyond its limit, also in a string or a comment.
 
-The limit is needed because Python cannot print an integer of more than 4,300 digits.
+`tomllib` needs quadratic time and memory for a dotted key, and Python cannot print an integer of over 4,300 digits.
 """
-
-_MARKS = (  # UTF-32 comes first, because its little-endian mark starts with that of UTF-16
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-    (codecs.BOM_UTF8, "utf-8-sig"),
-)
-# Closing quotes are optional, so that an unterminated string is scanned only once.
-_STRING_OR_COMMENT = (
-    r'(?s)"""(?:[^"\\]++|\\.|"(?!""))*+"{0,5}'
-    r"|'''(?:[^']++|'(?!''))*+'{0,5}"
-    r'|"(?:[^"\\\n]++|\\.)*+"?'
-    r"|'[^'\n]*+'?"
-    r"|#[^\n]*+"
-)
 
 
 def read_bytes(path: str | os.PathLike[str], bytes_max: int = FILE_BYTES_MAX) -> bytes:
@@ -64,20 +48,13 @@ def read_json(path: str | os.PathLike[str]) -> Any:
         raise ValueError("it is nested too deeply") from error
 
 
-def marked_encoding(data: bytes) -> str | None:
-    """Return the codec that reads and removes the byte order mark at the start of `data`, or None if it has none."""
-    return next((encoding for mark, encoding in _MARKS if data.startswith(mark)), None)
-
-
 def read_text(path: str | os.PathLike[str]) -> str:
-    """Return the text of a file that is UTF-8 or has a byte order mark, with every line ending as a line feed.
+    """Return the text of a UTF-8 file, with every line ending as a line feed.
 
     Raises OSError, or ConfigError for any other encoding.
     """
-    data = read_bytes(path)
-    encoding = marked_encoding(data) or "utf-8"
     try:
-        text = data.decode(encoding)
+        text = read_bytes(path).decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
         raise ConfigError(f"the file is not UTF-8: {error.reason} in line {line}; save it as UTF-8") from error
@@ -90,27 +67,22 @@ def parse_toml(text: str) -> dict[str, Any]:
     """Parse TOML. Raises ConfigError."""
     import tomllib  # it is slow to import, and a client that is given addresses never needs it
 
-    _check_limits(text)
+    if found := re.search(_TOML_TOO_LONG, text):
+        line = text.count("\n", 0, found.start()) + 1
+        raise ConfigError(
+            f"line {line} exceeds the limit of {TOML_KEY_PARTS_MAX} parts in a dotted key, or of"
+            f" {TOML_WORD_CHARS_MAX:,} characters in a word or number; shorten it"
+        )
     try:
-        return tomllib.loads(text.removeprefix("\ufeff") + "\n")  # an error in an unterminated line has no line number
+        tables = tomllib.loads(text + "\n")  # without a final line break, an error in the last line has no line number
+        repr(tables)  # dotted keys add levels without recursion, and an error message must be able to quote any value
+    except RecursionError as error:
+        raise ConfigError("its arrays or tables are nested too deeply; remove the extra brackets") from error
     except ValueError as error:
         raise ConfigError(
             f"not valid TOML: {error}; correct the syntax, or remove a setting or table that is stated twice"
         ) from error
-
-
-def _check_limits(text: str) -> None:
-    """Raise ConfigError for text that must not reach `tomllib`.
-
-    Nested brackets could overflow its stack, and a long dotted key would take quadratic time and memory.
-    """
-    bare = re.sub(_STRING_OR_COMMENT, "", text)
-    depths = accumulate(1 if bracket in "[{" else -1 for bracket in re.sub(r"[^\[\]{}]+", "", bare))
-    has_deep_key = re.search(rf"(?:\.[ \t\w-]*+){{{TOML_NESTING_MAX}}}", bare)
-    if has_deep_key or any(depth > TOML_NESTING_MAX for depth in depths):
-        raise ConfigError(f"not valid TOML: nested deeper than the limit of {TOML_NESTING_MAX} levels")
-    if re.search(rf"\b\w{{{TOML_WORD_CHARS_MAX + 1}}}", bare):
-        raise ConfigError(f"not valid TOML: a key or number exceeds the limit of {TOML_WORD_CHARS_MAX:,} characters")
+    return tables
 
 
 def resolve_path(folder: Path, text: str) -> Path:

@@ -262,7 +262,7 @@ class RedisSource:
         if key.type != "string":
             stored_bytes_min = reply * len('"",')
         elif self._options.convert or self._options.kind in ("json", "text"):
-            stored_bytes_min = reply // 4 - 1  # a conversion may shrink it, most of all from UTF-32
+            stored_bytes_min = reply // 4 - 1  # a conversion may shrink it
         else:
             stored_bytes_min = reply
         if stored_bytes_min > self._value_bytes_max:

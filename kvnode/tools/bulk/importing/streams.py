@@ -10,6 +10,7 @@ from __future__ import annotations
 import codecs
 import gzip
 import io
+import json
 import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator
@@ -18,13 +19,14 @@ from itertools import chain
 from typing import IO, Any, NamedTuple
 
 from kvclient import InvalidRequest
-from kvclient.net.addressing.files import marked_encoding
 from kvnode.tools.bulk.jsonl import Line
 
 VIEW = "latin-1"
 CHUNK_BYTES = 64 << 10
 BLANK_LINES_MAX = 1 << 20
 """Maximum number of consecutive blank lines. It equals the row limit of a spreadsheet."""
+_MARKED_ENCODINGS = ("utf-8-sig", "utf-16", "utf-32")
+"""The results of `json.detect_encoding` for a file that starts with a byte order mark."""
 _GZIP = b"\x1f\x8b"
 _OTHER_FILES = {
     b"PK\x03\x04": "a ZIP archive or an .xlsx or .ods workbook; unpack it, or save the sheet as CSV",
@@ -93,7 +95,9 @@ def open_text(file: IO[bytes], encoding: str | None = None) -> Text:
         raise InvalidRequest(f"the file is {AOF}")
     if head[257:262] == b"ustar" and b"\0" in head[:100]:
         raise InvalidRequest("the file is a tar archive; unpack it and import the files in it")
-    encoding = marked_encoding(head) or encoding or _unmarked_encoding(head)
+    detected = json.detect_encoding(head)
+    if not encoding or detected in _MARKED_ENCODINGS:
+        encoding = detected
     if encoding == "utf-8-sig":
         head, chunks = _peek(chain([next(chunks).removeprefix(codecs.BOM_UTF8)], chunks))
     elif codecs.lookup(encoding).name != "utf-8":
@@ -114,17 +118,6 @@ def with_longer_head(text: Text, size: int) -> Text:
 def _as_text(head: bytes, chunks: Iterator[bytes], layers: list[str]) -> Text:
     stream = io.TextIOWrapper(io.BufferedReader(_ChunkReader(chunks), CHUNK_BYTES), VIEW, newline="")
     return Text(head.decode(VIEW), stream, layers)
-
-
-def _unmarked_encoding(head: bytes) -> str:
-    """Guess the encoding of a file that has no byte order mark, given its first bytes.
-
-    The result is UTF-16 if the first four bytes alternate between zero and nonzero, as two ASCII characters do in that
-    encoding. Otherwise it is UTF-8.
-    """
-    zeros = tuple(byte == 0 for byte in head[:4])
-    by_zeros: dict[tuple[bool, ...], str] = {(False, True) * 2: "utf-16-le", (True, False) * 2: "utf-16-be"}
-    return by_zeros.get(zeros, "utf-8")
 
 
 def _peek(chunks: Iterator[bytes], size: int = CHUNK_BYTES) -> tuple[bytes, Iterator[bytes]]:

@@ -78,6 +78,11 @@ def test_every_format_is_detected_from_its_content(expected: str, text: str, enc
         assert (read(data)[0], values(data)) == (expected, TEXTS)
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_byte_order_mark_outranks_the_named_encoding(encoding: str) -> None:
+    assert values("key\tvalue\r\nk\té\r\n".encode(encoding), encoding="cp1252") == {"k": "é"}
+
+
 def test_json_values_keep_their_digits_and_lose_only_indentation() -> None:
     value = '{\n  "n": 0.10000000000000000555,\n  "s": "a  b"\n}'
     for text in (f'[{{"key": "k", "value": {value}}}]', f'{{"k": {value}}}'):
@@ -470,7 +475,7 @@ def test_unused_fields_do_not_count_towards_the_limit(layout: str, monkeypatch) 
 
 
 def test_text_is_measured_in_the_encoding_that_is_stored() -> None:
-    assert jsonl.parse_value_bytes("abcd".encode("utf-16"), "text", 6) == "abcd"
+    assert jsonl.parse_value_bytes("abcd".encode("utf-8-sig"), "text", 6) == "abcd"
     for value in ("语\0", jsonl.compact("语"), b"abc"):
         assert jsonl.Line("k", value).size == len(encode(value)) - 1
 
