@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import asyncio
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import NamedTuple
 
 from kvclient.errors import InvalidRequest
 
@@ -39,22 +39,7 @@ _NUMBER_MAX = (1 << 63) - 1
 _TIME_MS_MAX = 1 << 47
 
 
-class _Fields(NamedTuple):
-    series: bytes
-    sequence: int
-    issued_at_ms: int
-    deadline_ms: int
-    part: int = 0
-
-
-def _rename_session(fields: dict[str, Any]) -> dict[str, Any]:
-    """Translate the keyword `session`, which is release 0.1's name for `series`."""
-    if "session" in fields and "series" not in fields:
-        fields["series"] = fields.pop("session")
-    return fields
-
-
-class OperationId(_Fields):
+class OperationId(NamedTuple):
     """The idempotency key of one strong write. Any client, in any process, can use it to query the outcome.
 
     `str(id)` is `"<series hex>/<sequence>/<issued>/<deadline>[/<part>]"`, and every `operation_id=` argument accepts
@@ -63,36 +48,22 @@ class OperationId(_Fields):
     counts from the call that applies the write, however old the id is.
 
     Attributes:
-        series: Eight random bytes, shared by related operations. `session` is an alias, also as a keyword.
+        series: Eight random bytes, shared by related operations.
         sequence: The operation's number within the series, from 1 to 2**63 - 1.
         issued_at_ms: Server time at which the id was issued, in milliseconds since 1970.
         deadline_ms: Server time after which the operation can no longer be applied.
         part: For an id from `update`, the call's position among those that were batched into one write; otherwise 0.
     """
 
-    __slots__ = ()
-
-    if not TYPE_CHECKING:  # type checkers keep the precise signatures of the named tuple
-
-        def __new__(cls, *values: Any, **fields: Any) -> OperationId:
-            """Create an id from its attributes, given by position or by name."""
-            return super().__new__(cls, *values, **_rename_session(fields))
-
-        @classmethod
-        def _make(cls, values: Any) -> OperationId:
-            return cls(*values)  # unlike the inherited method, this applies the default of `part`
-
-        def _replace(self, **fields: Any) -> OperationId:
-            return super()._replace(**_rename_session(fields))
+    series: bytes
+    sequence: int
+    issued_at_ms: int
+    deadline_ms: int
+    part: int = 0
 
     def __str__(self) -> str:
         text = f"{self.series.hex()}/{self.sequence}/{self.issued_at_ms}/{self.deadline_ms}"
         return f"{text}/{self.part}" if self.part else text
-
-    @property
-    def session(self) -> bytes:
-        """The id's random bytes, `series`, under the name that they had in release 0.1."""
-        return self.series
 
     @property
     def times(self) -> tuple[int, int]:

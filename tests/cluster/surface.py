@@ -1,11 +1,10 @@
 """Lists the public surface of the installed kvnode, one entry per line.
 
-To record a release, run this file with the release installed. It adds the new entries to `releases/surface.txt`, each
-after the number of the release, and never removes one. It also pickles the release's objects into `releases/`.
-`test_surface.py` checks that every recorded entry still holds.
+To record a release, run this file with the release installed. It replaces `releases/surface.txt` with the entries that
+the manual shows, and `releases/objects.pickle` with the release's objects. `test_surface.py` checks that every recorded
+entry still holds. If a change breaks one on purpose, delete its line, and give the upgrade step in the changelog.
 """
 
-import dataclasses
 import inspect
 import json
 import pickle
@@ -14,10 +13,8 @@ import subprocess
 import sys
 import tempfile
 import time
-import tomllib
 import urllib.error
 import urllib.request
-from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
@@ -26,11 +23,12 @@ import click
 from prometheus_client.parser import text_string_to_metric_families
 
 import kvclient
-import kvnode
-from kvnode import config
+from kvnode.config.schema import table_fields
+from kvnode.config.tables import TABLES
 from kvnode.local.plan import free_ports
 
 RELEASES = Path(__file__).with_name("releases")
+ROOT = Path(__file__).parents[2]
 MODULES = ("kvclient", "kvclient.sync", "kvclient.testing", "kvclient.content", "kvnode.config")
 NAMES = (
     "kvnode.History",
@@ -111,7 +109,8 @@ def object_entries(name, thing):
         if thing.__name__ not in NOT_CONSTRUCTED_BY_USERS:
             yield from signature_entries(name, thing)
         for member in dir(thing):
-            if not member.startswith("_") and not hasattr(Exception, member):
+            is_builtin = any(hasattr(base, member) for base in thing.__mro__ if base.__module__ == "builtins")
+            if not member.startswith("_") and not is_builtin:
                 value = getattr(thing, member, None)
                 yield from object_entries(f"{name}.{member}", value if inspect.isfunction(value) else None)
 
@@ -123,8 +122,7 @@ def python_entries():
             if not name.startswith("_"):
                 yield from object_entries(f"{module.__name__}.{name}", getattr(module, name))
     for name in NAMES:
-        with suppress(AttributeError):  # a release has only some of them
-            yield from object_entries(name, resolve_name(name))
+        yield from object_entries(name, resolve_name(name))
 
 
 def command_entries():
@@ -151,13 +149,7 @@ def json_paths(value, path=""):
 
 
 def setting_entries():
-    settings = config.local(3)
-    if metrics := getattr(settings, "metrics", None):
-        settings = dataclasses.replace(settings, metrics=dataclasses.replace(metrics, port=1, host="localhost"))
-    # The rates and the engine are written only if they are configured.
-    limits = dataclasses.replace(settings.limits, repair_bytes_per_s=1 << 20, repair_operations_per_s=100)
-    settings = dataclasses.replace(settings, limits=limits, storage_engine="sqlite")
-    return (f"setting {path}" for path in json_paths(tomllib.loads(settings.to_toml())))
+    return (f"setting {heading} {key}" for heading, table in TABLES.items() for key in table_fields(table))
 
 
 def running_entries(directory, ports):
@@ -231,19 +223,23 @@ def picklable_objects(kv):
     return [item, *errors, *operations, *others]
 
 
-def recorded(directory=RELEASES):
-    """Return the release that introduced each recorded entry, by entry."""
-    lines = (directory / "surface.txt").read_text().splitlines()
-    return {entry: release for release, _, entry in (line.partition(" ") for line in lines)}
+def manual_words(root=ROOT):
+    pages = [root / "README.md", *(page for page in root.glob("docs/**/*.md") if "development" not in page.parts)]
+    return {word for page in pages for word in re.findall(r"\w+", page.read_text())}
 
 
-def save(release, entries, directory=RELEASES):
-    """Add the entries that no earlier release has."""
-    merged = dict.fromkeys(entries, release) | recorded(directory)
-    (directory / "surface.txt").write_text("".join(f"{merged[entry]} {entry}\n" for entry in sorted(merged)))
+def is_documented(entry, words):
+    """Return whether `entry` is promised. A Python name is promised only if each of its parts is among `words`."""
+    kind, name, *_ = entry.split()
+    return kind != "python" or words.issuperset(name.split("."))
 
 
-def record(release):
+def recorded():
+    """Return the entries of the last release."""
+    return set((RELEASES / "surface.txt").read_text().splitlines())
+
+
+def record():
     import kvclient.sync
 
     with tempfile.TemporaryDirectory() as directory:
@@ -252,9 +248,10 @@ def record(release):
             entries.add(entry)
             if entry == "route node GET /livez":  # the cluster is still running
                 with kvclient.sync.connect(f"127.0.0.1:{ports[0]}") as kv:
-                    (RELEASES / f"{release}.pickle").write_bytes(pickle.dumps(picklable_objects(kv)))
-    save(release, entries)
+                    (RELEASES / "objects.pickle").write_bytes(pickle.dumps(picklable_objects(kv)))
+    words = manual_words()
+    (RELEASES / "surface.txt").write_text("".join(f"{one}\n" for one in sorted(entries) if is_documented(one, words)))
 
 
 if __name__ == "__main__":
-    record(kvnode.__version__.removesuffix(".0"))
+    record()

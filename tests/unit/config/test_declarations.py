@@ -28,12 +28,10 @@ CACHE = StoreConfig(durability="os", bytes_max=1 << 20, when_full="evict", hash_
 
 @pytest.mark.parametrize("heading", TABLES)
 def test_a_setting_that_no_release_has_states_the_current_version(heading):
-    released = set(surface.recorded())
-    table = TABLES[heading]
-    name = "Config" if heading == "[cluster]" else table.__name__
-    for key, (field, spec) in schema.table_fields(table).items():
-        entries = {f"python kvnode.config.{name} accepts {prefix}{field.name}=" for prefix in ("", "cluster_")}
-        assert entries & released or spec.since == m.VERSION, f"declare {key} with since={m.VERSION}"
+    released = surface.recorded()
+    for key, (_, spec) in schema.table_fields(TABLES[heading]).items():
+        is_released = f"setting {heading} {key}" in released
+        assert is_released or spec.since == m.VERSION, f"declare {key} with since={m.VERSION}"
 
 
 def test_a_setting_without_a_description_is_named():
