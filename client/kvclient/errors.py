@@ -138,8 +138,8 @@ class AccessDenied(KvError):
 class NotConnected(KvError):
     """No usable node could be reached. The operation was not applied.
 
-    This includes a closed client, a peer that is not a node of this cluster, and nodes that are too old to support the
-    operation. If a lazy client cannot connect for a call with an `operation_id`, the `outcome` is "unknown", because an
+    This includes a closed client, a peer that is not a node of this cluster, and nodes that are too old for this
+    client. If a lazy client cannot connect for a call with an `operation_id`, the `outcome` is "unknown", because an
     earlier call may have applied that id.
 
     Attributes:

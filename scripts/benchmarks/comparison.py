@@ -271,8 +271,7 @@ def ycsb_table(figures: Mapping[str, Any], *, is_summary: bool) -> tuple[tuple[s
     for store in stores:
         versions = store["versions"].partition(",")[0] if is_summary else store["versions"]
         rates = [cell(store["rounds"][name]) for name in workloads]
-        # Figures that release 0.7 has saved have no latencies.
-        latencies = " / ".join(cell(store["rounds"].get(name, ())) for name in ycsb.LATENCIES)
+        latencies = " / ".join(cell(store["rounds"][name]) for name in ycsb.LATENCIES)
         lines.append((f"{store['title']} ({versions})", *rates, latencies, store["put"]))
     titles = [f"{name}: {ycsb.WORKLOADS[name].title}" for name in workloads]
     return ("calls/s", *titles, "one caller's read / write, ms", "an acknowledged write is"), lines

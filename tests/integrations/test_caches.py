@@ -33,7 +33,7 @@ def url(shared_cluster: RealCluster) -> str:
 
 @pytest.fixture(params=["django", "cachelib"])
 def new_cache(request: pytest.FixtureRequest, url: str) -> Any:
-    """A function that creates a cache with a serializer, in the ways that release 0.3 ignored."""
+    """A function that creates a cache with a serializer, through an option or a subclass."""
     from kvclient.integrations import cachelib, django
 
     def create(serializer: type | None = None, *, allow_pickle: bool = True) -> Any:
@@ -46,10 +46,18 @@ def new_cache(request: pytest.FixtureRequest, url: str) -> Any:
     return create
 
 
-def test_a_chosen_serializer_is_used_and_old_processes_read_its_json(new_cache: Any) -> None:
+def test_a_chosen_serializer_is_used(new_cache: Any) -> None:
     new_cache(Json).set_many({"cart": ("tea", 1.5), "huge": 2**70, "count": -1})
-    for cache in (new_cache(Json), new_cache(Json, allow_pickle=False), new_cache()):
+    for cache in (new_cache(Json), new_cache(Json, allow_pickle=False)):
         assert [cache.get(key) for key in ("cart", "huge", "count")] == [["tea", 1.5], 2**70, -1]
+
+
+def test_output_that_was_stored_as_a_json_value_is_read_by_the_serializer(new_cache: Any, monkeypatch: Any) -> None:
+    """Releases 0.4 to 0.12 stored it in that form."""
+    with monkeypatch.context() as patch:
+        patch.setattr("kvclient.integrations._objects.Codec._serialize", lambda *_: kvclient.RawJson('["tea"]'))
+        new_cache(Verbatim).set("cart", None)
+    assert new_cache(Verbatim).get("cart") == b'["tea"]'
 
 
 def test_pickle_is_a_fallback_with_a_warning_until_it_is_forbidden(new_cache: Any) -> None:

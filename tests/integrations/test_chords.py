@@ -7,7 +7,6 @@ import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from itertools import product
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,7 +21,7 @@ pytestmark = pytest.mark.extras
 
 
 class Workers:
-    """The backends of a new worker and of one of release 0.3, which follows Celery's protocol for key-value stores."""
+    """A worker's backend, and one that leaves a chord behind as release 0.3 does, with Celery's own protocol."""
 
     def __init__(self, url: str, **settings: Any) -> None:
         import celery
@@ -116,43 +115,41 @@ class Killed(BaseException):
     """Ends a worker's call as the death of its process would."""
 
 
-def test_a_chord_completes_once_with_every_mix_of_releases(workers: Workers) -> None:
-    for producer, *releases in product(("new", "old"), repeat=4):
-        workers.begin(["a", "b", "c"], producer)
-        for name, release in zip("cab", releases, strict=True):
-            assert not workers.sent
-            workers.finish(name, release)
-        for name in "abc":
-            workers.finish(name)
-        assert workers.sent == [["a", "b", "c"]]
-        workers.sent.clear()
+@pytest.mark.parametrize(("producer", "finished"), [("new", ""), ("old", ""), ("old", "c"), ("old", "ca")])
+def test_a_chord_completes_once_wherever_it_was_left(workers: Workers, producer: str, finished: str) -> None:
+    workers.begin(["a", "b", "c"], producer)
+    for name in "cab":
+        assert not workers.sent
+        workers.finish(name, producer if name in finished else "new")
+    for name in "abc":
+        workers.finish(name)
+    assert workers.sent == [["a", "b", "c"]]
 
 
-@pytest.mark.parametrize(("producer", "last"), list(product(("new", "old"), repeat=2)))
-def test_a_task_that_is_delivered_twice_counts_once(workers: Workers, producer: str, last: str) -> None:
+@pytest.mark.parametrize("producer", ["new", "old"])
+def test_a_task_that_is_delivered_twice_counts_once(workers: Workers, producer: str) -> None:
     workers.begin(["a", "b"], producer)
     workers.finish("a")
     workers.finish("a", value="again")
     assert (workers.sent, workers.kv.get(f"chord-unlock-{workers.group}").value) == ([], 1)
-    workers.finish("b", last)
+    workers.finish("b")
     assert workers.sent == [["a", "b"]]
 
 
-@pytest.mark.parametrize("last", ["new", "old"])
-def test_a_new_worker_corrects_what_an_old_one_counted_twice(workers: Workers, last: str) -> None:
-    workers.begin(["a", "b", "c"])
-    for name, release in (("a", "old"), ("a", "old"), ("b", "new"), ("c", last)):
+def test_a_worker_corrects_a_counter_that_was_left_too_high(workers: Workers) -> None:
+    workers.begin(["a", "b", "c"], "old")
+    for name, release in (("a", "old"), ("a", "old"), ("b", "new"), ("c", "new")):
         assert not workers.sent
         workers.finish(name, release)
     assert workers.sent == [["a", "b", "c"]]
 
 
-@pytest.mark.parametrize(("producer", "release"), [("new", "new"), ("old", "new"), ("new", "old")])
-def test_nested_groups_keep_their_shape(workers: Workers, producer: str, release: str) -> None:
+@pytest.mark.parametrize("producer", ["new", "old"])
+def test_nested_groups_keep_their_shape(workers: Workers, producer: str) -> None:
     workers.begin([["a", "b", "c"], "d"], producer)
     for name in "dabc":
         assert not workers.sent
-        workers.finish(name, release)
+        workers.finish(name)
     assert workers.sent == [[["a", "b", "c"], "d"]]
 
 
@@ -363,11 +360,6 @@ def test_a_task_transfers_no_more_in_a_large_chord(workers: Workers, monkeypatch
 def test_a_chord_is_renewed_while_tasks_finish(new_workers: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     workers = new_workers(result_expires=100, result_chord_expires=1000)
 
-    def ttl_s(name: str) -> float:
-        return round(
-            workers.kv.get(f"celery-task-meta-{workers.result(name).id}").expires_at.timestamp() - time.time(), -2
-        )
-
     workers.begin(["a", "b", "c"])
     workers.finish("a")
     before = {item.key: item.expires_at for item in workers.chord_keys()}
@@ -377,9 +369,9 @@ def test_a_chord_is_renewed_while_tasks_finish(new_workers: Any, monkeypatch: py
         workers.finish("b")
     after = {item.key: item.expires_at for item in workers.chord_keys()}
     assert [after[key] > expiry for key, expiry in before.items()] == [True] * 5
-    assert ttl_s("a") == 1000
+    workers.result("a").forget()  # as if it had expired
     workers.finish("c")
-    assert ttl_s("a") == 100
+    assert workers.sent == [["a", "b", "c"]]
 
 
 def test_a_chord_of_release_0_3_is_renewed_too(workers: Workers) -> None:

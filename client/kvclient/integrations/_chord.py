@@ -11,8 +11,8 @@ the same chord again, so each application is a separate *run*. The state is kept
 - Further keys hold the run's header and the tasks that were added later.
 
 A finished task creates its part, increments the counter and writes its receipt. If the broker delivers the task again,
-the receipt keeps it from counting twice. If the receipt is missing, the task counts again. On a worker of kvclient 0.3,
-a redelivered task always counts again. The counter can therefore be too high, but never stays too low.
+the receipt keeps it from counting twice. If the receipt is missing, the task counts again. The counter can therefore
+be too high, but never stays too low.
 
 The worker that raises the counter to the threshold reads all parts, and lowers the counter again if some are missing.
 Otherwise it claims the chord by a compare-and-swap on the record, sends the body, and deletes the record.
@@ -23,8 +23,8 @@ stalled before deleting the record.
 
 kvclient 0.4 and earlier keep the header in Celery's saved group (`GroupResult.save`), which programs also write and
 delete. If one of those releases began the chord, this module reads the header from the saved group. It also saves a
-marked copy of each new header as that group, so that old workers can find it. It skips the copy if the program has
-saved the group itself.
+marked copy of each new header as that group, so that `GroupResult.restore` finds it. It skips the copy if the program
+has saved the group itself.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class Chord:
                 return None
             self._retry(self._kv.put, receipt, b"", ttl=self._ttl)
             if counter.value < record.threshold:
-                self._renew(item, counter)
+                self._renew(item)
                 return None
             if counter.value == record.threshold and not record.claimant:
                 return self._complete(record)
@@ -289,20 +289,17 @@ class Chord:
 
         return self._retry(attempt)
 
-    def _renew(self, item: Item, counter: Item) -> None:
+    def _renew(self, item: Item) -> None:
         """Extend the expiry of the chord's keys, so that they last for at least `result_chord_expires` from now.
 
         An extension sets the TTL to twice `result_chord_expires`, so most calls have nothing to do.
         """
-        record = _Record(**item.value)
-        if self._expires_soon(item):
-            self._retry(self._kv.touch, self._record, self._ttl)
-            self._gather(record)
-            group = self._get(self._group)
-            keys = [self._counter, *self._keys_read, *([self._group] if group and self._owns(group) else [])]
-        else:  # workers of release 0.3 shorten the life of these two
-            keys = [self._group, self._counter] if self._expires_soon(counter) else []
-        for key in keys:
+        if not self._expires_soon(item):
+            return
+        self._retry(self._kv.touch, self._record, self._ttl)
+        self._gather(_Record(**item.value))
+        group = self._get(self._group)
+        for key in (self._counter, *self._keys_read, *([self._group] if group and self._owns(group) else [])):
             self._retry(self._kv.touch, key, self._ttl)
 
     def _expires_soon(self, item: Item) -> bool:

@@ -8,9 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
-import msgspec
-
-from kvclient import RawJson, sync
+from kvclient import sync
 from kvclient.errors import EtagMismatch, InvalidRequest
 from kvclient.integrations._common import has_passed, read_many, to_ttl
 from kvclient.item import Item
@@ -32,8 +30,8 @@ class Codec:
     replaces_pickle: bool
     """True if kvclient 0.3 would use pickle for this cache, ignoring the configured serializer.
 
-    In that case, the serializer's output is stored as a JSON value whenever it is valid JSON. Processes that still run
-    0.3 can then read it too.
+    Releases up to 0.12 stored the serializer's output of such a cache as a JSON value whenever it was valid JSON, so
+    `decode` passes JSON values to the serializer too.
     """
 
     def encode(self, value: Any) -> Any:
@@ -63,9 +61,7 @@ class Codec:
             data = str(data).encode()
         if self.allow_pickle and _is_pickle(data):
             return pickle.dumps(value)  # `decode` would unpickle the data, which may be a user's bytes
-        if not self.replaces_pickle or (_is_integer(data) and not isinstance(value, int)):
-            return data  # as a JSON value, the digits of a string would be read as an integer
-        return _as_json(data)
+        return data
 
     def decode(self, item: Item, default: Any) -> Any:
         """Return the object in `item`, or `default` if it is a pickle that must not be read."""
@@ -90,15 +86,6 @@ def _is_integer(data: object) -> bool:
 
 def _is_pickle(data: object) -> bool:
     return isinstance(data, bytes) and data.startswith(_PICKLE_HEADERS) and data.endswith(pickle.STOP)
-
-
-def _as_json(data: bytes) -> bytes | RawJson:
-    """Return `data` as `RawJson` if it is valid JSON, and otherwise unchanged."""
-    try:
-        msgspec.json.decode(data)
-        return RawJson(data.decode())
-    except (ValueError, RecursionError, msgspec.DecodeError):  # before msgspec 0.21, the last is no ValueError
-        return data
 
 
 class ObjectCache:

@@ -189,7 +189,6 @@ class KvnodeBackend(KeyValueStoreBackend):
             outcome = Outcome(str(request.id), state, self.encode_result(result, state))
             outcomes = chord.report(outcome, request.group_index)
         if outcomes is None:
-            self._expire_results(outcome, self._chord_expires_s)
             return
         body = maybe_signature(request.chord, app=self.app)
         try:
@@ -198,21 +197,6 @@ class KvnodeBackend(KeyValueStoreBackend):
             _log.exception("the chord %s has failed", request.group)
             self.chord_error_from_stack(body, error)
         chord.end()
-        self._expire_results(outcomes, self.expires)
-
-    def _expire_results(self, outcomes: Outcome | list[Any], expires_s: float) -> None:
-        """Make the stored results of a chord's successful tasks expire in `expires_s` seconds.
-
-        The results must last as long as the chord, because workers that run kvclient 0.3 need them to complete it. This
-        method does nothing unless chords are configured to be kept longer than results.
-        """
-        if not self.expires or 0 < self._chord_expires_s <= self.expires:
-            return
-        if not isinstance(outcomes, Outcome):
-            for each in outcomes:
-                self._expire_results(each, expires_s)
-        elif outcomes.state == states.SUCCESS:
-            self.ensure_call(self.expire, self.get_key_for_task(outcomes.task_id), expires_s)
 
     def _values(self, outcomes: Outcome | list[Any]) -> Any:
         """Return the tasks' results, nested like `outcomes`. Raises ChordError, as Celery does, if a task failed."""

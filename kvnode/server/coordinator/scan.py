@@ -98,9 +98,8 @@ class Scans:
     def scan(self, request: Request, scan: m.Scan) -> None:
         """Reply with one sorted page of keys from the requested partitions. If `scan.store` is empty, list store names.
 
-        The work for one page is limited. With the option SCAN_STEPS, a page that reaches the limit is sent even if it
-        is empty, and carries the last examined key as a cursor. Without that option, the node continues until it finds
-        a key or the scan ends. A restarted node first waits to receive the writes that it missed (R65).
+        The work for one page is limited. A page that reaches the limit is sent even if it is empty, and carries the
+        last examined key as a cursor. A restarted node first waits to receive the writes that it missed (R65).
         """
         if not self._partitions.resolve(scan):
             request.fail(codes.INVALID_REQUEST, f"partition numbers must be 0 to {self._view.partitions - 1}")
@@ -211,17 +210,7 @@ class Scans:
         if scan.options & m.SCAN_TIMESTAMPS:
             page = [(listed, self._stamp(f"{scan.store}\0{listed}".encode())) for listed, _ in page]
         if more == m.MORE_AFTER_CURSOR:
-            if scan.options & m.SCAN_STEPS:
-                page.append((reader.reached, b""))
-            elif page:
-                more = m.MORE
-            else:
-                if scan.options & m.SCAN_REVERSE:
-                    scan.before = reader.reached
-                else:
-                    scan.after = reader.reached
-                self._backlog.take_slow(request, partial(self._read, request, scan, attempted))
-                return
+            page.append((reader.reached, b""))
         request.reply(m.Page(request.number, page, more))
 
     def _stamp(self, name: bytes) -> bytes:

@@ -22,7 +22,7 @@ CLIENTS_MAX: Final = 16_384
 """The number of clients in a table. A full table counts the older half of its clients as one unknown client."""
 _ROW: Final = struct.Struct("16sd")
 _UNKNOWN: Final = ""
-"""Stands for the clients without an id, such as those of release 0.8."""
+"""Stands for the clients without an id, and for those that a full table has dropped."""
 
 
 class WriterTable:

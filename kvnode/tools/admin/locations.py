@@ -14,7 +14,7 @@ from kvclient.wire.status import LocationStatus, NodeStatus
 from kvnode.core.failure_domains import Location, host_name
 
 Reports = Mapping[str, LocationStatus]
-"""The location that each node reports, by name. Nodes that do not reply, and those of release 0.7, are missing."""
+"""The location that each node reports, by name. Nodes that do not reply are missing."""
 
 
 def declared(table: Table) -> list[Location]:

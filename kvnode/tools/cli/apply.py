@@ -181,7 +181,7 @@ class ApplyRunner(ChangeRunner):
         keeps_ring = ring.get("is_unchanged", planned.is_unsupported and "refused" in ring and not new_nodes)
         if planned.refused and (keeps_ring or not planned.is_unsupported):
             self._reject({"refused": planned.refused})
-        if planned.refused:  # as in release 0.3, the ring can change without them
+        if planned.refused:  # the cluster cannot decide on settings yet, but its ring can change without them
             output.notice(f"the store settings stay as they are: {planned.refused}")
             self._extra["store_changes"] = []
         else:
@@ -386,7 +386,7 @@ class ApplyRunner(ChangeRunner):
         if self._supervised:
             path = str(Path(self._request.node).absolute())
             text = self._config.to_toml()
-            with suppress(LocalError):  # a supervisor of release 0.3 lacks the request; `status` shows a stale copy
+            with suppress(LocalError):  # the cluster has the settings anyway, and `status` reports the stale copy
                 statefile.send_request(
                     self._supervised, START_S, do="stores", config=path, text=text, is_final=is_final
                 )

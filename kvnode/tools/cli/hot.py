@@ -30,7 +30,7 @@ def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
     from kvnode.tools.admin.probe import ProbeError
 
     nodes = asyncio.run(fetch_status(cluster.target)).nodes
-    missing = {node["node"]: node.get("error", "it runs an older version") for node in nodes if "hot" not in node}
+    missing = {node["node"]: node["error"] for node in nodes if "hot" not in node}
     for name, why in missing.items():
         output.notice(f"{name} is not counted: {why}")
     if len(missing) == len(nodes):

@@ -205,10 +205,3 @@ def test_invalid_json_from_another_client_raises_a_readable_error(raw: bytes) ->
 def test_invalid_utf8_tagged_as_json_raises_an_error_from_text() -> None:
     with pytest.raises(KvError, match="tagged as JSON but is invalid"):
         _ = Item("k", NO_VERSION, b"\x01\xff", 0, 0).text
-
-
-def test_a_cache_keeps_the_bytes_of_a_serializer_that_writes_no_json() -> None:
-    """CI also runs this with the lowest msgspec, whose DecodeError is not a ValueError."""
-    from kvclient.integrations._objects import _as_json
-
-    assert _as_json(b"name: Ada") == b"name: Ada"

@@ -35,13 +35,13 @@ class Table:
         self.value_bytes_max: int = limits["value_bytes_max"]
         self.timeout_s: float = limits["timeout_s"]
         self.timeout_s_max: float = limits["timeout_s_max"]
-        self.max_offset_s: float = limits.get("max_offset_ms", 500) / 1000
+        self.max_offset_s: float = limits["max_offset_ms"] / 1000
         self.scan_page_max: int = limits["scan_page_max"]
         try:
             self.names = tuple(str(name) for name, _, _ in welcome["nodes"])
             self.addresses = tuple(Address(str(host), int(port)) for _, host, port in welcome["nodes"])
-            self.zones: Mapping[str, str] = dict(welcome.get("zones", {}))
-            """Each node's zone, by name. Empty if the table comes from a node below feature version 7."""
+            self.zones: Mapping[str, str] = welcome["zones"]
+            """Each node's zone, by name."""
             distinct: dict[tuple[int, ...], tuple[int, ...]] = {}
             self.preference = [distinct.setdefault(order, order) for order in map(tuple, welcome["preference"])]
             self.orders = tuple(distinct)

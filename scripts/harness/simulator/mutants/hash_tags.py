@@ -18,12 +18,12 @@ def reverse_scan_reads_partitions_forwards(patch: Patcher) -> None:
 
 
 def nodes_hash_whole_keys(patch: Patcher) -> None:
-    """Place keys as release 0.4 does, while clients read one partition for a tag."""
+    """Place keys by their whole names, while clients read one partition for a tag."""
     patch.setattr(view, "tag_name", lambda name: b"")
 
 
 def client_routes_by_whole_keys(patch: Patcher) -> None:
-    """Send a request to the node that a client of release 0.4 would pick."""
+    """Choose the node for a request by the key's whole name, ignoring its tag."""
     patch.setattr(Router, "_placing_hash", lambda router, name, hashed: hashed)
 
 

@@ -10,7 +10,7 @@ from scripts.harness.simulator.patching import Patcher
 
 def client_stays_with_a_sick_local_replica(patch: Patcher) -> None:
     def is_local(router: ZoneRouter, link: NodeConnection) -> bool:
-        return link.zone == router._zone
+        return router._zones.get(link.name) == router._zone
 
     patch.setattr(ZoneRouter, "_is_preferred", is_local)
 

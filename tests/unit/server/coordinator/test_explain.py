@@ -135,11 +135,8 @@ def test_a_page_of_large_values_ends_early_and_the_scan_continues() -> None:
 
 
 @pytest.mark.patches
-@pytest.mark.parametrize("understands_steps", [True, False])
-def test_a_scan_over_tombstones_ends_pages_with_a_cursor(
-    monkeypatch: pytest.MonkeyPatch, understands_steps: bool
-) -> None:
-    """The work per page is bounded. A client that does not support cursors gets its reply once a key is found."""
+def test_a_scan_over_tombstones_ends_pages_with_a_cursor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The work per page is bounded."""
     monkeypatch.setattr(page, "STEPS", 5)
     monkeypatch.setattr("kvnode.server.replica.gaps.Gaps.add", lambda *arguments: None)  # every tombstone must be read
     world = World(3)
@@ -152,16 +149,14 @@ def test_a_scan_over_tombstones_ends_pages_with_a_cursor(
     settle(world)
     after, found, pages, more = "", [], 0, m.MORE
     while more:
-        options = m.SCAN_VALUES + understands_steps * m.SCAN_STEPS
-        reply = scan_page(world, after=after, limit=4, values=options).reply
+        reply = scan_page(world, after=after, limit=4, values=m.SCAN_VALUES).reply
         assert reply is not None
         rows, more = reply.rows, reply.more
         assert rows or not more
         pages, after = pages + 1, rows[-1][0] if rows else after
         found += [key for key, _ in (rows[:-1] if more == m.MORE_AFTER_CURSOR else rows)]
-        assert understands_steps or more != m.MORE_AFTER_CURSOR
     assert found == keys[:3] + keys[35:]
-    assert pages >= 8 if understands_steps else pages < 6
+    assert pages >= 8
 
 
 # -- fairness
