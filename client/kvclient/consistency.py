@@ -1,12 +1,20 @@
 """Maps consistency and concurrency onto quorum sizes and version checks, without I/O (R215).
 
     A call asks for             It is sent as   With N = 3, it needs       The node checks that
-    "eventual" (the default)    eventual        the store's W or R
-    "quorum"                    eventual        2 replicas
+    "eventual" (the default)
+      to read                   eventual        the store's R, or 1
+      to put or delete          strong          a Paxos quorum of 2
+      the same, with w=1        eventual        1 replica
+    "quorum"
+      to read                   eventual        2 replicas
+      to put or delete          strong          a Paxos quorum of 2
     "strong"                    strong          a Paxos quorum of 2
     "session"                   strong          the same; a read often 1
     "first-write", or create    strong          a Paxos quorum of 2        the key does not exist
     an ETag                     strong          a Paxos quorum of 2        the key has that version
+
+That is a store with the default, `w = "majority"`. If the store has a number for `w`, its puts and deletes at the first
+two levels are eventual writes, which wait for W replicas (R256). So are the changes of a CRDT in any store.
 
 A call's own `w` or `r` replaces the store's, but never lowers what its level needs. `ttl="keep"`, an operation id and
 the reset of a counter depend on the key's state, so they make a write strong too. A first-write with an ETag checks
@@ -134,9 +142,17 @@ def plan_write(
     once = options.exactly_once is None or options.exactly_once
     if not isinstance(once, bool):
         raise InvalidRequest(f"exactly_once must be True or False, not {once!r:.80}")
-    is_strong = check is not None or runs_strongly(settings, level)
+    is_strong = check is not None or runs_strongly(settings, level) or _is_majority_write(settings, options, sizes.w)
     put_w = sizes.both if check else sizes.w
     return WritePlan(is_strong, check or CHECK_NONE, sizes.w, sizes.both, put_w, once)
+
+
+def _is_majority_write(settings: StoreSettings, options: Options, w: int) -> bool:
+    """Return whether a put or delete that waits for `w` replicas runs Paxos, so that no other write hides it (R256)."""
+    if not settings.w_is_majority or settings.type != "value":  # a CRDT merges competing writes, so none is hidden
+        return False
+    asks_for_one_copy = w == 1 and options.w is not None  # with N = 1, that is a majority too
+    return w >= settings.majority and not asks_for_one_copy
 
 
 def plan_strong_delete(plan: WritePlan, etag: object, concurrency: object) -> tuple[int, int]:

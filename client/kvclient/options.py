@@ -51,6 +51,8 @@ class StoreSettings:
     ttl_s: float = 0.0
     type: str = "value"
     hash_tags: bool = False
+    w_is_majority: bool = False
+    """Whether the store has `w = "majority"` instead of a number. `w` is then the size of a majority."""
 
     @property
     def quorum(self) -> int:

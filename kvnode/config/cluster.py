@@ -20,6 +20,7 @@ from typing import Any
 
 from kvclient.errors import ConfigError
 from kvclient.net.addressing.files import parse_toml, read_text, resolve_path
+from kvclient.wire.stores import MAJORITY
 from kvclient.wire.values import STORE_BYTES_MAX
 from kvnode.config.schema import (
     NAME,
@@ -498,9 +499,9 @@ def check_store(store: StoreConfig, nodes: int) -> None:
     n = store.replicas
     if n > nodes:
         raise ConfigError(f"{where} replicas = {n} is more than the {nodes} nodes; add nodes or lower replicas")
-    for key in ("q1", "q2", "r", "w"):
-        if getattr(store, key) > n:
-            raise ConfigError(f"{where} {key} = {getattr(store, key)} is more than replicas = {n}; expected 1 to {n}")
+    for key, size in {"q1": store.q1, "q2": store.q2, "r": store.r, "w": store.write_copies}.items():
+        if size > n:
+            raise ConfigError(f"{where} {key} = {size} is more than replicas = {n}; expected 1 to {n}")
     if store.q1 + store.q2 <= n:
         raise ConfigError(
             f"{where} q1 + q2 = {store.q1} + {store.q2} = {store.q1 + store.q2} <= replicas = {n}: quorums that do not"
@@ -615,6 +616,8 @@ def _limit_keys(limits: Limits) -> dict[str, Any]:
 def _store_keys(store: StoreConfig, default: StoreConfig) -> dict[str, Any]:
     """Return the keys of a store's table. A key that it would inherit is always stated, even at its default."""
     stated = _used_keys(store).keys() | _used_keys(default.inherited_by(store.name)).keys()
+    if store.w == default.w == MAJORITY:  # release 0.12 refuses the word, and reads this file after a rollback (R257)
+        stated.remove("w")
     return {key: value for key, value in to_table(store).items() if key in stated}
 
 

@@ -56,6 +56,8 @@ class Spec:
     """The key in the file, if it differs from the field's name."""
     allows_zero: bool = False
     """Whether 0 is accepted although it is below `low`."""
+    word: str = ""
+    """A string that is accepted in place of a number, if there is one."""
     since: int = 0
     """The feature version (`client_messages.VERSION`) that added the setting.
 
@@ -79,7 +81,8 @@ class Spec:
         if self.kind is str:
             return f"a string of {bounds} characters"
         what = {int: "an integer", float: "a number"}[self.kind]
-        return f"{'0, or ' if self.allows_zero else ''}{what} from {bounds} {self.unit}".rstrip()
+        other = f'"{self.word}", or ' if self.word else "0, or " if self.allows_zero else ""
+        return f"{other}{what} from {bounds} {self.unit}".rstrip()
 
     def convert(self, value: object) -> object:
         """Convert a value from the file to a number where possible, and otherwise return it unchanged.
@@ -101,6 +104,8 @@ class Spec:
         """Return whether a value of the right type is within the bounds or among the choices. NaN is rejected."""
         if self.choices:
             return value in self.choices
+        if self.word and value == self.word:
+            return True
         if self.allows_zero and value == 0:
             return True
         return self.low <= (len(value) if self.kind in (str, tuple) else value) <= self.high
@@ -123,6 +128,11 @@ def integer(default: int, low: int, high: int, unit: str = "", **options: Unpack
 def optional_integer(low: int, high: int, unit: str = "", **options: Unpack[Options]) -> Any:
     """Declare an integer field with inclusive bounds, whose default 0 means that it is not set."""
     return field(default=0, metadata={_SPEC: Spec(int, low, high, unit=unit, allows_zero=True, **options)})
+
+
+def word_or_integer(word: str, low: int, high: int, **options: Unpack[Options]) -> Any:
+    """Declare a field that holds an integer with inclusive bounds, or else its default, the string `word`."""
+    return field(default=word, metadata={_SPEC: Spec(int, low, high, word=word, **options)})
 
 
 def number(default: float, low: float, high: float, unit: str = "", **options: Unpack[Options]) -> Any:
@@ -235,6 +245,8 @@ def read_table(table: type, raw: object, where: str) -> dict[str, Any]:
 
 
 def _checked(given: object, spec: Spec, where: str) -> Any:
+    if spec.word and given == spec.word:
+        return given
     value = spec.convert(given)
     if not spec.accepts_type(value):
         other = f", or {_UNITS[spec.unit][1]}" if spec.unit in _UNITS else ""

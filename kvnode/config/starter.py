@@ -6,6 +6,7 @@ import textwrap
 from collections.abc import Mapping
 from typing import Any
 
+from kvclient.wire.stores import MAJORITY
 from kvnode.config.cluster import Config, format_store
 from kvnode.config.descriptions import INTRODUCTION, Setting, describe, describe_edits
 from kvnode.config.schema import format_table, format_value, to_table
@@ -14,6 +15,8 @@ from kvnode.config.tables import DEFAULT_STORE, TABLES, ClusterTable, NodeConfig
 _NODE_KEYS = ("id", "host", "port", "zone")
 _RARE_NODE_KEYS = ("listen", "weight")
 _STORE_KEYS = ("replicas", "w", "r", "consistency", "concurrency")
+_ONLY_AS_COMMENT = ("w", MAJORITY)
+"""A node of release 0.12 refuses this default, and reads the file during an upgrade or after a rollback (R257)."""
 _WIDTH = 120
 _METRICS_PORT = 9401
 _USERS = """\
@@ -82,6 +85,9 @@ def _short_table(heading: str, settings: Mapping[str, Setting], values: Mapping[
         if key in settings:
             hints = [f'or "{choice}"' for choice in settings[key].spec.choices if choice != value]
             hints = hints or [settings[key].description.partition(".")[0]]
+        if (key, value) == _ONLY_AS_COMMENT:
+            line = f"# {line}"
+            hints.append("(with a number, a write can be lost)")
         lines.append(f"{line:27} # {' '.join(hints)}" if hints else line)
     return "\n".join(lines)
 
@@ -93,7 +99,7 @@ def _full_table(
     lines = [heading]
     for key in {**values, **settings}:
         setting = settings[key]
-        if key in values:
+        if key in values and (key, values[key]) != _ONLY_AS_COMMENT:
             line = f"{key} = {format_value(values[key])} "
         else:
             line = f"# {key} = {format_value(examples[key] if setting.default is None else setting.default)} "

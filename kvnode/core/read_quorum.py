@@ -181,9 +181,13 @@ def newest(states: list[KeyState]) -> Newest:
 # a read must include such writes and may have missed one, the coordinator answers with a strong read instead.
 
 
-def must_include_strong_writes(voters: Voters, r: int, store_w: int) -> bool:
-    """Return whether `r` replicas overlap every accept quorum, or the store's W. It is false for W = R = 1."""
-    return (r > 1 and voters.is_read_quorum(r)) or (store_w > 1 and store_w + r > voters.quorums.n)
+def must_include_strong_writes(voters: Voters, r: int, store_w: int | str) -> bool:
+    """Return whether `r` replicas overlap every accept quorum, or the store's W. It is false for W = R = 1.
+
+    With `w = "majority"`, the writes wait until they are shown instead (R243), so a read with R = 1 needs no quorum.
+    """
+    overlaps_store_w = isinstance(store_w, int) and store_w > 1 and store_w + r > voters.quorums.n
+    return overlaps_store_w or (r > 1 and voters.is_read_quorum(r))
 
 
 def may_miss_strong_write(states: list[KeyState], body: bytes, now_ms: int) -> bool:

@@ -1,8 +1,8 @@
 """The store settings that the cluster has agreed on, and how edits to one node's file are merged in (R120, R122).
 
 The settings are plain tables, as in the cluster file: `{"sessions": {"ttl": 60, ...}, ...}`. Only `type`, `hash_tags`,
-`bytes_max` and `when_full` get special treatment, so a new setting needs no change here. `replicas`, `q1` and `q2` are
-stored in the ring instead.
+`bytes_max`, `when_full` and `w` get special treatment, so a new setting needs no change here. `replicas`, `q1` and `q2`
+are stored in the ring instead.
 
 The settings are part of each epoch, the cluster's numbered configuration (`core.membership`). `StoreRecord` also notes
 the epoch in which each setting last changed. The three-way merge needs that, because comparing values could not tell a
@@ -15,7 +15,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-from kvclient.wire.stores import NOT_INHERITED
+from kvclient.wire.stores import MAJORITY, NOT_INHERITED
 
 Value = int | float | str
 Tables = Mapping[str, Mapping[str, Value]]
@@ -53,7 +53,8 @@ class StoreRecord(NamedTuple):
     tables: Tables
     """The settings of each store, by store name.
 
-    It is empty until the cluster first changes a store setting. Until then, each node uses its own file (R122).
+    It is empty until the cluster first changes a store setting. Until then, each node uses its own file (R122). The
+    tables are in their stored form, which `config.store_tables.with_defaults` reads.
     """
     changed_in: ChangedIn
     fenced: tuple[str, ...] = ()
@@ -141,6 +142,14 @@ def except_stores(wanted: Tables, current: Tables, stores: Iterable[str]) -> Tab
     }
 
 
+def without_switch(wanted: Tables, current: Tables) -> Tables:
+    """Return `wanted`, except that a store with `w = 1` in `current` does not get `w = "majority"` yet (R257)."""
+    return {
+        store: {**table, "w": 1} if table["w"] == MAJORITY and _setting(current, store, "w") == 1 else table
+        for store, table in wanted.items()
+    }
+
+
 def next_record(record: StoreRecord, tables: Tables, changes: Iterable[Change], epoch: int) -> StoreRecord:
     """Return a new `StoreRecord` with the settings `tables`, as the successor of `record`.
 
@@ -215,7 +224,11 @@ def merge(memory: FileMemory, file: Tables, current: Tables, changed_in: Changed
 
     def is_edit(store: str, key: str) -> bool:
         value = _setting(file, store, key)
-        is_new = value != _setting(memory.tables, store, key) and (store, key, value) not in agreed
+        remembered = _setting(memory.tables, store, key)
+        # A file without `w` meant 1 to release 0.12. The new default must not replace what `apply` has set (R257).
+        if (key, remembered, value) == ("w", 1, MAJORITY) and _setting(current, store, key) != 1:
+            return False
+        is_new = value != remembered and (store, key, value) not in agreed
         return is_new and is_known(store, key)
 
     merged = dict(current)

@@ -16,7 +16,7 @@ from kvclient.errors import ConfigError
 from kvclient.internal import runtime
 from kvnode import config as configuration
 from kvnode.config import Config
-from kvnode.local import discovery, plan, statefile
+from kvnode.local import discovery, plan, saved_config, statefile
 from kvnode.local.statefile import LocalError
 from kvnode.util import files
 
@@ -144,7 +144,7 @@ def cluster(
     directory = config.data_dir.absolute()
     config = replace(config, data_dir=directory)
     plan.prepare(config, with_gateway=with_gateway)
-    files.replace(directory / statefile.CONFIG_FILE, config.to_toml().encode())
+    saved_config.save(directory, config)
     ours = ["--data-dir", str(directory), "--owner", str(os.getpid()), *([] if with_gateway else [NO_GATEWAY])]
     supervisor, reply = _start(config, [*ours, *options], variables)
     try:

@@ -1,12 +1,13 @@
 """What the user has asked of a running local cluster through commands, instead of through its cluster file.
 
-Suppose that the file has `w = 1`, and the user runs `kvnode up -w 2`. The user has then asked for W=2, until the file
+Suppose that the file has no `w`, and the user runs `kvnode up -w 2`. The user has then asked for W=2, until the file
 gets another `w`, or until `reload`, `apply` or the next `up` takes the file as it is.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from kvnode.config import DEFAULT_STORE, Config
 from kvnode.local.replication import Replication
@@ -16,7 +17,7 @@ from kvnode.local.replication import Replication
 class Overrides:
     """The requests that take precedence over the cluster file. The supervisor keeps them in its state file."""
 
-    quorums: dict[str, tuple[int, int]] = field(default_factory=dict)
+    quorums: dict[str, tuple[int | str, int | str]] = field(default_factory=dict)
     """For each of `--replicas`, `-w` and `-r` that was given: the file's value at the start, and the option's."""
     stores: tuple[str, ...] = ()
     """The stores of `--store`."""
@@ -32,7 +33,7 @@ class Overrides:
     def replication(self, file: Config) -> Replication:
         """Return the options for N, W and R that differ from `file`, and that no edit of it has superseded."""
         default = file.stores[DEFAULT_STORE]
-        lasting = {}
+        lasting: dict[str, Any] = {}
         for key, (was, given) in self.quorums.items():
             is_unedited = getattr(default, key) == was
             if is_unedited and given != was:

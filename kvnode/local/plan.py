@@ -105,11 +105,24 @@ def _as_written(source: Path | None, size: int, data_dir: Path | None, stores: I
 
 def _load(source: Path) -> Config:
     try:
-        return saved_config.load_to_start(source)
+        config = saved_config.load_to_start(source)
+        return with_new_defaults(source.parent, config) if saved_config.is_saved_copy(source) else config
     except ConfigError as error:
         if saved_config.is_saved_copy(source):
             raise ConfigError(f"{error}; {_REPLACE_COPY}") from error
         raise
+
+
+def with_new_defaults(directory: Path, copy: Config) -> Config:
+    """Return the saved `copy` of `directory` without the former defaults that the user has not chosen (R257)."""
+    requested = default(1)
+    with suppress(ConfigError, LocalError):
+        # Options are recorded only for a start with a file, so this also shows that the file at `origin` was used.
+        if (state := statefile.load(directory)) and state.overrides.data_dir:
+            requested = configuration.load(state.origin)
+            if "w" in state.overrides.quorums:
+                requested = copy
+    return saved_config.with_new_defaults(directory / CONFIG_FILE, copy, requested)
 
 
 def default(nodes: int) -> Config:
@@ -202,7 +215,7 @@ def with_w_and_r_of(last: Mapping[str, StoreConfig], stores: Mapping[str, StoreC
     kept = {}
     for name, store in stores.items():
         old = last.get(name, last[configuration.DEFAULT_STORE])
-        kept[name] = replace(store, w=min(old.w, store.replicas), r=min(old.r, store.replicas))
+        kept[name] = replace(store, w=old.w, r=old.r).with_quorums(store.replicas, store.q1, store.q2)
     return kept
 
 

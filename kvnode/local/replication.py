@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from typing import Any
 
 from kvnode.config import DEFAULT_STORE, Config, StoreConfig
 from kvnode.config.schema import read_table
@@ -16,14 +17,14 @@ class Replication:
     """
 
     replicas: int | None = None
-    w: int | None = None
+    w: int | str | None = None
     r: int | None = None
 
     def __post_init__(self) -> None:
         read_table(StoreConfig, self.given, "the option")
 
     @property
-    def given(self) -> dict[str, int]:
+    def given(self) -> dict[str, Any]:
         """The values that are set, by their keys in a store's table."""
         values = {"replicas": self.replicas, "w": self.w, "r": self.r}
         return {key: value for key, value in values.items() if value is not None}

@@ -3,6 +3,9 @@
 A copy that release 0.1 saved may be invalid today, for example if it has public node addresses and no [security] table.
 The copy stays invalid, because users correct only their own cluster file. The copy must still be readable, because it
 records how the data was placed on the nodes.
+
+A copy states every setting. One that a release before 0.13 saved therefore has the defaults of that time, including
+`w = 1`, whether or not the user chose them. Only later copies begin with a comment.
 """
 
 from __future__ import annotations
@@ -14,11 +17,40 @@ from typing import Any
 
 from kvclient.errors import ConfigError
 from kvclient.net.addressing.files import parse_toml, read_text
+from kvclient.wire.stores import MAJORITY
 from kvnode import config as configuration
 from kvnode.config import Config, NodeConfig, StoreConfig
 from kvnode.local.statefile import CONFIG_FILE, LOCK_FILE, STATE_FILE
+from kvnode.util import files
 
 _QUORUM_KEYS = ("replicas", "q1", "q2")
+_HEADING = "# kvnode saved this copy of its settings, and overwrites it.\n"
+_FORMER_COMMIT_DELAY_S = 0.02
+
+
+def save(directory: Path, config: Config) -> None:
+    """Atomically replace the copy in the data directory `directory`."""
+    files.replace(directory / CONFIG_FILE, (_HEADING + config.to_toml()).encode())
+
+
+def with_new_defaults(path: Path, copy: Config, requested: Config) -> Config:
+    """Return the `copy` from `path` with today's defaults, if a release before 0.13 saved it (R257).
+
+    `requested` has what the user is known to have chosen, in a file or an option. That is kept.
+    """
+    if read_text(path).startswith("#"):
+        return copy
+
+    def switched(store: StoreConfig) -> StoreConfig:
+        written = requested.stores.get(store.name, requested.stores[configuration.DEFAULT_STORE])
+        # Only a file can give one store a 1 beside a larger default.
+        is_former_default = store.w == copy.stores[configuration.DEFAULT_STORE].w == 1
+        return replace(store, w=MAJORITY) if is_former_default and written.w == MAJORITY else store
+
+    limits = copy.limits
+    if limits.commit_delay_s == _FORMER_COMMIT_DELAY_S:
+        limits = replace(limits, commit_delay_s=requested.limits.commit_delay_s)
+    return replace(copy, stores={name: switched(store) for name, store in copy.stores.items()}, limits=limits)
 
 
 def is_saved_copy(path: Path) -> bool:

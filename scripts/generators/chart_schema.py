@@ -42,4 +42,5 @@ def _constraints(spec: Spec) -> dict[str, Any]:
         return {"type": "string", "minLength": spec.low, "maxLength": spec.high}
     number = {int: "integer", float: "number"}[spec.kind]
     low = 0 if spec.allows_zero else spec.low
-    return {"type": [number, "string"] if spec.unit else number, "minimum": low, "maximum": spec.high}
+    constraints = {"type": [number, "string"] if spec.unit else number, "minimum": low, "maximum": spec.high}
+    return {"anyOf": [{"enum": [spec.word]}, constraints]} if spec.word else constraints

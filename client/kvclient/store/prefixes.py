@@ -274,7 +274,9 @@ class PrefixCalls(BatchCalls[V]):
         own = OwnWrites(self._context, self._seen, self._name, plan, timeout_s)
         level = self._defaults.plans.level()
         # With W = N, one replica must show every write, but it may not have learned that its proposal is chosen (R215).
-        own.settles_all = complete is None and level != "strong" and settings.w == settings.replicas > 1
+        # A write of a store with w = "majority" is instead acknowledged only once the replicas show it (R243).
+        writes_to_all = settings.w == settings.replicas > 1 and not settings.w_is_majority
+        own.settles_all = complete is None and level != "strong" and writes_to_all
         if own.is_ordered and level in ("quorum", "strong"):
             own.fits_any_quorum = self._context.seen.lowest_w >= settings.majority
         return own

@@ -20,7 +20,6 @@ own epoch (R39). See also `core.membership` and `core.ring`.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import fields
 from typing import Any, Final, NamedTuple
 
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
@@ -55,7 +54,6 @@ _name_digest: Final = xxh3_64_digest
 It computes the same hash as the client's `name_hash`. It returns the hash as eight big-endian bytes, because compiled
 code reads those faster.
 """
-_STORE_FIELDS: Final = tuple(field.name for field in fields(StoreConfig) if field.name != "name")
 _CLIENT_FALLBACKS: Final = 2
 """Number of nodes beyond the replicas that the clients' routing table lists for each partition.
 
@@ -511,9 +509,7 @@ def table_for_clients(config: Config, view: View) -> dict[str, Any]:
         "zones": {node.id: node.zone for node in view.membership.ring.nodes},
         "partitions": view.partitions,
         "preference": [[numbers[index] for index in order[:listed]] for order in view.preference],
-        "stores": {
-            name: {field: getattr(store, field) for field in _STORE_FIELDS} for name, store in view.stores.items()
-        },
+        "stores": store_tables.to_welcome(view.stores),
         "added_stores": view.membership.stores.added,
         "limits": {name: getattr(config.limits, name) for name in _LIMITS},
         **({"dead_ranks": _dead_ranks(view.membership, listed)} if view.membership.dead else {}),

@@ -28,6 +28,7 @@ import msgpack  # type: ignore[import-untyped]
 
 from kvclient.errors import ConfigError
 from kvclient.wire.lock_keys import TOKENS
+from kvclient.wire.stores import MAJORITY_VERSION
 from kvnode.config import DEFAULT_STORE, Limits, store_tables
 from kvnode.core import membership, store_record
 from kvnode.core.membership import ChangeRejected, Epoch, OutdatedPlan
@@ -139,7 +140,11 @@ class StoreChanges:
 
     def on_query(self, link: Link, query: m.StoreQuery) -> None:
         """Reply to a `StoreQuery` with this node's store settings and the queried stores that have data here."""
-        self._report(query.stores, lambda report: link.send(m.ProgressReply(query.number, report._asdict())))
+
+        def reply(report: Report) -> None:
+            link.send(m.ProgressReply(query.number, report._asdict() | {"tables": store_tables.encoded(report.tables)}))
+
+        self._report(query.stores, reply)
 
     def _report(self, stores: list[str], callback: Callable[[Report], object]) -> None:
         view = self._view
@@ -197,7 +202,9 @@ class StoreChanges:
         stats: dict[str, Any] = {"has_record": bool(before.stores.tables)}
         try:
             membership.check_planned_for(before, change.options >> m.CHANGE_IF_EPOCH_SHIFT)
-            wanted = self._parse(change.ring)
+            requested = self._parse(change.ring)
+            wanted = self.supported(requested)
+            stats["is_postponed"] = wanted != requested
             if is_declaring:  # a declaration only adds missing stores, so the existing ones keep their settings
                 wanted = {**wanted, **self._view.store_tables}
             # If `decide` rejects the change, the reply still lists what it would have done. Settings without the
@@ -216,7 +223,7 @@ class StoreChanges:
 
     def _parse(self, packed: bytes) -> Tables:
         try:
-            tables = store_record.tables_from_plain(msgpack.unpackb(packed))
+            tables = store_tables.decoded(store_record.tables_from_plain(msgpack.unpackb(packed)))
             for store, table in tables.items():
                 store_tables.check_table(store, table, self._limits)
         except (ConfigError, ValueError, msgpack.exceptions.UnpackException) as error:
@@ -224,6 +231,16 @@ class StoreChanges:
         return store_tables.with_defaults(tables)
 
     # -- deciding
+
+    @property
+    def awaited_upgrades(self) -> list[str]:
+        """The nodes that have last run a release without `w = "majority"`."""
+        return [name for name in self._identities.older_than(MAJORITY_VERSION) if self._identities.last_version(name)]
+
+    def supported(self, wanted: Tables) -> Tables:
+        """Return `wanted`, except that the stores with `w = 1` keep it until the last node is upgraded (R257)."""
+        held_back = store_record.without_switch(wanted, self._view.store_tables)
+        return held_back if held_back != wanted and self.awaited_upgrades else wanted
 
     def decide(self, rpc: Rpc, wanted: Tables, *, is_forced: bool, is_dry: bool = False) -> Waiting[list[Change]]:
         """Get the cluster to agree on the store settings `wanted`, and return the changes. Raises ChangeRejected.
@@ -263,7 +280,7 @@ class StoreChanges:
             return changes
         if retyped:
             epoch = yield from self._fence_and_drain(rpc, epoch, retyped, wanted)
-        record = store_record.next_record(epoch.stores, wanted, changes, epoch.number + 1)
+        record = store_record.next_record(epoch.stores, store_tables.encoded(wanted), changes, epoch.number + 1)
         epoch = yield from self._advance(rpc, epoch, record)
         yield from self._await_adoption(rpc, epoch)
         return changes
@@ -305,8 +322,8 @@ class StoreChanges:
         for store, key, _, now in changes:
             if outdated := self._identities.older_than(store_tables.needed_version(key, now)):
                 raise ChangeRejected(
-                    f'store "{store}" can have {key} only when every node supports it; upgrade and start'
-                    f" {' and '.join(outdated)} first"
+                    f'store "{store}" can have {key} = {json.dumps(now)} only when every node supports it; upgrade and'
+                    f" start {' and '.join(outdated)} first"
                 )
 
     def _missing(self, reports: Reports) -> list[str]:

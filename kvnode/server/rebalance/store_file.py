@@ -99,6 +99,8 @@ class StoreFile:
 
         It becomes None once the cluster has accepted or refused the edits in them.
         """
+        self._postponed: Tables | None = None
+        """The settings of the latest start or reload, while their `w = "majority"` waits for an upgrade (R257)."""
         self._on_disk: Tables = {}
         self._refused: dict[str, str] = {}
         """The reason for each store whose edit was refused."""
@@ -112,7 +114,15 @@ class StoreFile:
 
     def load(self, file: Tables) -> None:
         """Load the cluster file's store settings at a start or reload, so that `tick` proposes their edits."""
-        self._loaded = self._on_disk = file
+        self._on_disk = file
+        self._begin_merge(file)
+
+    def _begin_merge(self, file: Tables) -> None:
+        self._loaded = self._changes.supported(file)
+        self._postponed = None if self._loaded == file else file
+        if self._postponed is not None:
+            nodes = " and ".join(self._changes.awaited_upgrades)
+            _log.info('the stores with w = 1 get w = "majority" from the cluster file after the upgrade of %s', nodes)
         self._refused = {}
         self._obstacle = ""
         self._next_s = 0.0
@@ -139,6 +149,7 @@ class StoreFile:
         If that takes longer than `_ANNOUNCE_S` seconds, `announce` is called anyway.
         """
         now_s = self._clock.monotonic_s()
+        self._resume_after_upgrade()
         self._announce = announce
         self._announce_s = now_s + _ANNOUNCE_S
         if self._wanted() == self._view.store_tables:
@@ -153,6 +164,7 @@ class StoreFile:
         if self._announce is not None and now_s >= self._announce_s:
             announce, self._announce = self._announce, None
             announce()
+        self._resume_after_upgrade()
         if self._loaded is None or self._is_proposing or now_s < self._next_s:
             return
         wanted = self._wanted()
@@ -166,6 +178,10 @@ class StoreFile:
         self._announce_s = now_s
         if self._is_up_to_date():
             self._finish(self._loaded)
+
+    def _resume_after_upgrade(self) -> None:
+        if self._postponed is not None and not self._changes.awaited_upgrades:
+            self._begin_merge(self._postponed)
 
     def _wanted(self) -> Tables:
         """Return the store settings in use, with the cluster file's pending edits applied.
@@ -262,7 +278,8 @@ class StoreFile:
         if saved == self._saved:
             return
         self._saved = saved
-        self._engine.put_meta(_META, msgpack.packb([*memory, saved.own]), sync=False, callback=None)
+        stored = [*memory._replace(tables=store_tables.encoded(memory.tables)), store_tables.encoded(saved.own)]
+        self._engine.put_meta(_META, msgpack.packb(stored), sync=False, callback=None)
         if saved.own:
             self._engine.put_meta(TYPES_META, json.dumps(crdt_types(saved.own)).encode(), sync=False, callback=None)
 
@@ -274,13 +291,15 @@ class StoreFile:
         """Return the STATUS fields for the store settings."""
         view = self._view
         current = self._view.store_tables
-        differences = self._differences(self._on_disk)
+        on_disk = self._changes.supported(self._on_disk)
+        differences = self._differences(on_disk)
         merged = current
         if differences and self._saved is not None:
-            merged = store_record.merge(self._saved.memory, self._on_disk, current, view.membership.stores.changed_in)
+            merged = store_record.merge(self._saved.memory, on_disk, current, view.membership.stores.changed_in)
         return {
             "stores_differ": differences,
             "has_edits": merged != current,
+            "is_upgrading": bool(self._changes.awaited_upgrades),
             "is_proposing": self._wanted() != view.store_tables,
             "reason": self._obstacle or next(iter(self._refused.values()), ""),
             "own_stores": {} if view.membership.stores.tables else store_tables.without_defaults(view.store_tables),

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from kvclient.wire.stores import MAJORITY
 from kvnode.core.store_record import DECLARED, Change, Tables
 from kvnode.tools.admin.output import duration, size
 
 _LEVELS: Final = ("eventual", "quorum", "strong")
 _SWITCHES: Final = {
+    ("w", MAJORITY): "needs a majority of its replicas for a default write",
     ("mix", "allow"): "accepts eventual writes, which can overwrite strong ones",
     ("mix", "strong-only"): "refuses eventual writes",
     ("concurrency", "last-write"): "lets a write without an ETag overwrite an existing key",
@@ -76,6 +78,8 @@ def _budget(store: str, tables: Tables, sizes: Sizes) -> Iterator[str]:
 
 def _setting(change: Change) -> str:
     _, key, was, now = change
+    if key == "w" and was == MAJORITY:
+        return f"gets w = {now} instead of a majority, so an acknowledged write can be lost"
     if isinstance(was, str) or isinstance(now, str):
         if key == "consistency" and _LEVELS.index(str(now)) < _LEVELS.index(str(was)):
             return f"gets a weaker default level, {now} instead of {was}, so reads can be stale and updates can be lost"

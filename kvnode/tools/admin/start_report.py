@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from kvclient import ConfigError
-from kvnode.config import Config
+from kvclient.wire.stores import MAJORITY
+from kvnode.config import DEFAULT_STORE, Config, store_tables
 from kvnode.local import discovery, edits, plan, statefile
 from kvnode.tools.admin import in_effect, output, pending_edits, probe, store_summary, target
 from kvnode.util.sanitize import sanitize_line
@@ -69,11 +69,17 @@ class StartReport:
         directory = self._planned.data_dir
         if not effect.unknown:
             changes = edits.of_stores(self._before, self._planned, effect.config) if self._before else []
-            stores = {name: asdict(store) for name, store in effect.config.stores.items()}
+            stores = store_tables.to_welcome(effect.config.stores)
+            if self._before and self._has_switched(self._before, effect.config):
+                changes.append("a default write now waits for a majority; `kvnode up -w 1` waits for one replica")
             warnings = [f"warning: {warning}" for warning in store_summary.quorum_warnings(stores)]
             quorums = map(output.advised, store_summary.quorum_lines(stores))
             output.try_echo(output.paragraphs([*changes, *quorums, *warnings]))
         return pending_edits.messages(effect, pending_edits.user_file(directory, self._config, self._data_dir))
+
+    @staticmethod
+    def _has_switched(before: Config, now: Config) -> bool:
+        return (before.stores[DEFAULT_STORE].w, now.stores[DEFAULT_STORE].w) == (1, MAJORITY)
 
     def _other_selection(self) -> Iterator[str]:
         if elsewhere := target.variable_elsewhere(self._planned):

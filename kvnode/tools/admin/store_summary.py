@@ -23,22 +23,67 @@ def quorums(fields: Fields) -> dict[str, Any]:
     n = settings.replicas
     w, r = default_quorums(settings)
     may_fail = {"default_writes": n - w, "default_reads": n - r, "strong": n - settings.quorum}
-    return {"n": n, "w": w, "r": r, "may_fail": may_fail}
+    return {"n": n, "w": w, "r": r, "may_fail": may_fail, "can_lose_writes": can_lose_writes(fields)}
 
 
 def quorum_lines(stores: Mapping[str, Fields]) -> list[str]:
-    """Return a line for the default store's quorums, and one for each group of stores that differs from it."""
+    """Return a line for the default store's quorums, one for each group of other stores, and their risks."""
     alike: dict[str, list[str]] = {}
-    for name in sorted(stores, key=lambda name: (name != "default", name)):
+    for name in _in_order(stores):
         alike.setdefault(_describe(stores[name]), []).append(name)
     lines = [text if "default" in names else f"{_name_stores(names)}: {text}" for text, names in alike.items()]
-    return lines if len(lines) <= _LINES_MAX else [*lines[:_LINES_MAX], "`kvnode stores` shows the other stores"]
+    if len(lines) > _LINES_MAX:
+        lines = [*lines[:_LINES_MAX], "`kvnode stores` shows the other stores"]
+    return [*lines, *_stopped_by_one_node(stores), *_losing_writes(stores)]
+
+
+def can_lose_writes(fields: Fields) -> bool:
+    """Return whether a store can lose an acknowledged default write although a majority of its disks survives."""
+    return fields.get("durability") == "os" or _has_weak_w(fields)
+
+
+def _has_weak_w(fields: Fields) -> bool:
+    settings = parse_settings(dict(fields))
+    if settings.w_is_majority or settings.consistency == "strong" or fields.get("mix") == "strong-only":
+        return False
+    # A CRDT merges competing writes, so it only needs enough copies.
+    return settings.type == "value" or default_quorums(settings)[0] < settings.majority
+
+
+def _losing_writes(stores: Mapping[str, Fields]) -> Iterator[str]:
+    if names := [name for name in _in_order(stores) if can_lose_writes(stores[name])]:
+        remedies = {
+            'remove the number for w, so that it is "majority"': any(map(_has_weak_w, stores.values())),
+            'set durability = "fsync"': any(fields.get("durability") == "os" for fields in stores.values()),
+        }
+        remedy = " and ".join(text for text, is_needed in remedies.items() if is_needed)
+        yield f"{_name_stores(names)} can lose an acknowledged write: to prevent that, {remedy}"
+
+
+def _stopped_by_one_node(stores: Mapping[str, Fields]) -> Iterator[str]:
+    """Yield the remedies for the replicated stores whose default writes need every replica without a number for W."""
+    alike: dict[str, list[str]] = {}
+    for name in _in_order(stores):
+        settings = parse_settings(dict(stores[name]))
+        needs_all = default_quorums(settings)[0] == settings.replicas > 1
+        if needs_all and settings.w_is_majority and settings.consistency == "eventual":
+            remedy = "use three replicas" if settings.replicas == 2 else "use the default q1 and q2"
+            alike.setdefault(remedy, []).append(name)
+    for remedy, names in alike.items():
+        yield (
+            f"{_name_stores(names)}: one dead node stops default writes; {remedy}, or set w = 1, with which an"
+            " acknowledged write can be lost"
+        )
+
+
+def _in_order(stores: Iterable[str]) -> list[str]:
+    return sorted(stores, key=lambda name: (name != "default", name))
 
 
 def quorum_warnings(stores: Mapping[str, Fields]) -> list[str]:
     """Return the warnings of `up` and `plan` about quorum settings: one line for all stores to which each applies."""
     alike: dict[str, list[str]] = {}
-    for name in sorted(stores, key=lambda name: (name != "default", name)):
+    for name in _in_order(stores):
         for text in _warnings(stores[name]):
             alike.setdefault(text, []).append(name)
     return [f"{_name_stores(names)}: {text}" for text, names in alike.items()]

@@ -9,7 +9,6 @@ import asyncio
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
@@ -141,6 +140,7 @@ class ApplyRunner(ChangeRunner):
         self._unchanged_ok = unchanged_ok
         self._allow_other_cluster = allow_other_cluster
         self._tables = store_tables.to_tables(config.stores)
+        self._fields = store_tables.to_welcome(config.stores)
         self._shown: Outcome | None = None
         """The changes of store settings that were previewed to the user, or None if the settings stay as they are."""
         self._deferred: list[Change] = []
@@ -169,6 +169,8 @@ class ApplyRunner(ChangeRunner):
         if unchanged is not None:  # a second comparison could find a new difference, which the file must not undo
             self._reject(unchanged)
         planned = self._send_stores(dry_run=True)
+        if planned.is_postponed:
+            self._warn(["the stores with w = 1 keep it until every node is upgraded; then run this command again"])
         if not planned.changes and not planned.refused:
             if not self._dry_run:
                 self._update_supervisor(is_final=True)
@@ -272,7 +274,7 @@ class ApplyRunner(ChangeRunner):
     def _warn_of_quorums(self) -> None:
         from kvnode.tools.admin.store_summary import quorum_warnings
 
-        self._warn(quorum_warnings({name: asdict(store) for name, store in self._config.stores.items()}))
+        self._warn(quorum_warnings(self._fields))
 
     def _warn_of_settings(self, planned: Outcome) -> None:
         from kvnode.tools.admin import consequences
@@ -282,8 +284,7 @@ class ApplyRunner(ChangeRunner):
         self._warn(consequences.of_settings(planned.changes, self._tables, sizes, refuses_undeclared=refuses))
 
     def _store_settings(self) -> list[tuple[str, Stats]]:
-        in_file = [(name, asdict(store)) for name, store in self._config.stores.items()]
-        return [*super()._store_settings(), *in_file]
+        return [*super()._store_settings(), *self._fields.items()]
 
     def _show(self, before: Stats, planned: Stats) -> None:
         from kvnode.core.store_record import Change

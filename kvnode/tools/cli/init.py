@@ -38,14 +38,27 @@ class NodeCount(click.IntRange):
         return plan.AUTO if value == "auto" else super().convert(value, param, ctx)
 
 
+def _integer_or_word(text: str) -> int | str:
+    """Convert the value of -w, which `Replication` validates."""
+    try:
+        return int(text)
+    except ValueError:
+        return text
+
+
 def replication_options(run: Callable[..., None]) -> Callable[..., None]:
     """Add --replicas, -w and -r to a command, and pass them to it as one `replication` argument."""
 
     @click.option("--replicas", type=int, metavar="N", help="Copies of each key. Default: 3, but at most one per node.")
-    @click.option("-w", type=int, metavar="W", help="Replicas that a default write waits for. Default: 1.")
+    @click.option(
+        "-w",
+        type=_integer_or_word,
+        metavar="W|majority",
+        help="Replicas that a default write waits for. Default: majority. With a number, a write can be lost.",
+    )
     @click.option("-r", type=int, metavar="R", help="Replicas that a default read waits for. Default: 1.")
     @wraps(run)
-    def with_replication(replicas: int | None, w: int | None, r: int | None, **others: Any) -> None:
+    def with_replication(replicas: int | None, w: int | str | None, r: int | None, **others: Any) -> None:
         run(replication=Replication(replicas, w, r), **others)
 
     return with_replication
@@ -96,6 +109,8 @@ def init(
         raise click.UsageError("--hosts and --zone cannot be combined; list every host under its --zone")
     folder = Path() if destination.is_stdout(file) else file.parent
     existing = None if zones or hosts is not None else plan.last_served(folder / plan.DEFAULT_DATA_DIR)
+    if existing is not None:  # otherwise the file would pin the `w = 1` of a cluster that release 0.12 started
+        existing = plan.with_new_defaults(folder / plan.DEFAULT_DATA_DIR, existing)
     enough = max(plan.NODES_DEFAULT, replication.replicas or 0)  # at least one node per replica, even with few cores
     # Data directories are named after nodes, so the options that release 0.5 accepted must keep their names.
     names_by_host = nodes is not None and (nodes == plan.AUTO or nodes >= plan.NODES_DEFAULT) and not replication.given

@@ -121,7 +121,7 @@ class Table:
 
     def copies(self, name: bytes) -> int:
         """Return the number of replicas of the store-qualified key `name`."""
-        return self._settings_for(name).replicas
+        return self.settings_for(name).replicas
 
     def replica_names(self, name: bytes) -> list[str]:
         """Return the names of the nodes that hold the key `name`, in alphabetical order."""
@@ -129,9 +129,10 @@ class Table:
 
     def store_type(self, name: bytes) -> str:
         """Return the type of the store that holds the key `name`: "value", "counter", "set" or "siblings"."""
-        return self._settings_for(name).type
+        return self.settings_for(name).type
 
-    def _settings_for(self, name: bytes) -> StoreSettings:
+    def settings_for(self, name: bytes) -> StoreSettings:
+        """Return the settings of the store that holds the key `name`."""
         return self.settings(name.partition(b"\0")[0].decode())
 
     def partition(self, name: bytes) -> int:

@@ -5,7 +5,8 @@ never make a call fail: the last resort is an outdated reply.
 
 - After an outdated eventual read, the client asks the other reachable replicas, and returns the first reply that is
   recent enough. If none is, it tries one strong read. That read can find a write that Paxos chose but whose commit
-  notification was lost. As a last resort, the client returns the newest reply.
+  notification was lost. As a last resort, the client returns the newest reply. If the missing version is that of a
+  strong write, the strong read starts at once, because only a silent coordinator may know that it is chosen.
 - A strong read may miss the client's own eventual write, if the read's quorum lacks it. The read is then repeated at a
   replica that has the write, because a Paxos round always includes its coordinator's copy. If that read fails, the
   client reads once more at the original node.
@@ -78,7 +79,10 @@ async def _repeat_eventual(
 
     If none of them has that version, also try a strong read. Return the newest answer.
     """
-    answers = [first, *await _ask(context, message, _others(context, message, first), deadline_s, seen, strong=0)]
+    others = _others(context, message, first)
+    is_strong_version = not version_timestamp_ms(seen)
+    shortcut = first.link if is_strong_version and _has_quorum(first.link) else None
+    answers = [first, *await _ask(context, message, others, deadline_s, seen, strong=0, strongly_at=shortcut)]
     if _newest(answers).version >= seen:
         return _newest(answers)
     confirmed = await _read_strongly(context, message, answers, deadline_s, seen)
@@ -135,24 +139,35 @@ async def _read_strongly(
 
 
 async def _ask(
-    context: ClientContext, message: Get, links: list[NodeConnection], deadline_s: float, seen: Version, *, strong: int
+    context: ClientContext,
+    message: Get,
+    links: list[NodeConnection],
+    deadline_s: float,
+    seen: Version,
+    *,
+    strong: int,
+    strongly_at: NodeConnection | None = None,
 ) -> list[Answer]:
     """Send the read to all `links` concurrently, and return the answers that have arrived.
 
-    Stop waiting as soon as one answer has the version `seen` or a newer one.
+    Stop waiting as soon as one answer has the version `seen` or a newer one. The node `strongly_at` also gets a strong
+    read, which is awaited only as long as one of `links` is.
     """
     timeout_ms = int((deadline_s - context.loop.time()) * 1000)
     size = context.large_values.size(message.name)
     pending: dict[asyncio.Future[Reply], NodeConnection] = {}
     answers: list[Answer] = []
     try:
-        for link in links if timeout_ms > 0 else ():
+        levels = dict.fromkeys(links, strong)
+        if links and strongly_at is not None:
+            levels[strongly_at] = 1
+        for link, level in levels.items() if timeout_ms > 0 else ():
             request = Get(
-                number=0, name=message.name, strong=strong, r=1, timeout_ms=timeout_ms, explain=message.explain
+                number=0, name=message.name, strong=level, r=1, timeout_ms=timeout_ms, explain=message.explain
             )
             with suppress(KvError):  # the client is at a limit or is closing, so nothing was sent
                 pending[cast("asyncio.Future[Reply]", send(context, link, request, deadline_s, size, NEVER))] = link
-        while pending and not any(answer.version >= seen for answer in answers):
+        while set(pending.values()) - {strongly_at} and not any(answer.version >= seen for answer in answers):
             await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             for future in [each for each in pending if each.done()]:
                 link = pending.pop(future)

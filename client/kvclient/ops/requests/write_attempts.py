@@ -26,10 +26,15 @@ from kvclient.net.connections.connection import NodeConnection
 from kvclient.net.connections.replies import UNSENT, Reply
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.retry import PAUSE_S, Attempt, Failover, Won
-from kvclient.wire.client_messages import Failed, Merge, Mutate, Write
+from kvclient.wire.client_messages import CHECK_NONE, DELETE, PUT, Failed, Merge, Mutate, Write
 
 Request = TypeVar("Request", bound=Mutate | Write | Merge)
 State = TypeVar("State", bound=Enum)
+
+ONE_COPY_REMEDY = (
+    "A default write needs a majority of the replicas. With w = 1, in the call or in the store's settings, a write"
+    " needs only one, but it can be lost after it was acknowledged"
+)
 
 
 class WriteAttempts(ABC, Generic[Request, State]):
@@ -129,7 +134,20 @@ class WriteAttempts(ABC, Generic[Request, State]):
             return won
         if self._is_in_doubt or self.is_shared:
             raise self.unknown(error) from error
+        if isinstance(error, QuorumUnreachable) and self._would_succeed_with_one_copy():
+            error.args = (f"{error}. {ONE_COPY_REMEDY}",)
         raise error
+
+    def _would_succeed_with_one_copy(self) -> bool:
+        """Return whether this write needs a majority only because that is its store's W (R256)."""
+        message = self.message
+        settings = self.context.router.table.settings_for(message.name)
+        if not (settings.w_is_majority and settings.consistency == "eventual" and message.w == settings.w > 1):
+            return False
+        if not isinstance(message, Mutate):
+            return True
+        is_unconditional = message.action in (PUT, DELETE) and message.check == CHECK_NONE
+        return is_unconditional and settings.type == "value" and not self.operation_id
 
     def _permanently_unknown(self, error: KvError) -> OutcomeUnknown:
         text = f"the write may or may not have been applied, and the nodes no longer know which ({error})"

@@ -25,6 +25,7 @@ from xxhash import xxh3_64_intdigest
 from kvclient import ConfigError, InvalidRequest, Item
 from kvclient.internal import item_expires_ms
 from kvclient.wire.lock_keys import TOKENS
+from kvclient.wire.stores import MAJORITY
 from kvnode.tools.admin import output
 from kvnode.tools.bulk import exporter, jsonl
 from kvnode.tools.bulk.backup import archive_limits
@@ -137,6 +138,8 @@ class Summary(msgspec.Struct, omit_defaults=True):
     """
     cluster: str = ""
     """The name of the cluster that the backup was taken from. Backups of releases before 0.7 have none."""
+    majority: list[str] = msgspec.field(default_factory=list)
+    """Only in the file: the stores with `w = "majority"`, whose `settings` there omit `w` (R257)."""
 
     @property
     def keys(self) -> int:
@@ -213,7 +216,7 @@ class Writer:
         summary = Summary(
             since, until, stores, self._checksum.hexdigest(), salvaged, snapshot_at, settings or {}, cluster
         )
-        line = msgspec.json.encode({jsonl.END: summary}) + b"\n"
+        line = msgspec.json.encode({jsonl.END: _as_stored(summary)}) + b"\n"
         if len(line) > SUMMARY_BYTES_MAX:
             raise ConfigError(f"{len(stores):,} stores are too many for a backup; use `kvnode export --all`")
         self._write(line)
@@ -333,4 +336,12 @@ def _summary(pieces: Iterator[bytes]) -> Summary:
         raise ValueError("the summary line is missing or corrupt") from error
     if summary.sha256 != checksum.hexdigest():
         raise ValueError("SHA-256 checksum mismatch")
-    return summary
+    settings = summary.settings | {name: summary.settings.get(name, {}) | {"w": MAJORITY} for name in summary.majority}
+    return msgspec.structs.replace(summary, settings=settings, majority=[])
+
+
+def _as_stored(summary: Summary) -> Summary:
+    """Return `summary` with its `w = "majority"` in a field that release 0.12 skips, so that it can restore it."""
+    majority = [name for name, table in summary.settings.items() if table.get("w") == MAJORITY]
+    without_w = {name: {key: each for key, each in summary.settings[name].items() if key != "w"} for name in majority}
+    return msgspec.structs.replace(summary, settings=summary.settings | without_w, majority=majority)

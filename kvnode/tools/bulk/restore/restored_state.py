@@ -177,8 +177,9 @@ class RestoredState:
 
     def _first_epoch(self, tables: Tables) -> Epoch:
         added = {name: {store_record.DECLARED: EPOCH} for name in tables if name not in self._config.stores}
+        record = store_record.StoreRecord(store_tables.encoded(tables), added)
         return initial_epoch(_with_saved_quorums(self._config, self._summary, added))._replace(
-            base=ballot_greatest_at(self._timestamp), stores=store_record.StoreRecord(tables, added)
+            base=ballot_greatest_at(self._timestamp), stores=record
         )
 
     @property
