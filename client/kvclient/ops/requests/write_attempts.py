@@ -147,7 +147,8 @@ class WriteAttempts(ABC, Generic[Request, State]):
         if not isinstance(message, Mutate):
             return True
         is_unconditional = message.action in (PUT, DELETE) and message.check == CHECK_NONE
-        return is_unconditional and settings.type == "value" and not self.operation_id
+        has_callers_id = not message.first_incomplete
+        return is_unconditional and settings.type == "value" and not has_callers_id
 
     def _permanently_unknown(self, error: KvError) -> OutcomeUnknown:
         text = f"the write may or may not have been applied, and the nodes no longer know which ({error})"

@@ -648,6 +648,11 @@ class Strong(QueueOwner):
         """Create a Paxos round for the queue's current batch. A usable cached promise lets the round skip phase 1."""
         placement = queue.placement
         cached = self._promises.take(queue.key)
+        # If a silent quorum misses an Accept, the write stays in doubt. After a prepare, it fails as not applied (R19).
+        if cached is not None and self._peers.lossy and not placement.voters.can_complete_round(self._peers.responsive):
+            mark("cached-promise-lacks-quorum")
+            queue.seen = max(queue.seen, cached.ballot)
+            cached = None
         # A cleanup must not wait for more replicas than it needs, or join an operation that runs alone.
         cleanup = self.piggybacked.get(queue.key) if self.piggybacked else None
         if cleanup is not None and may_share_round(queue.batch[0], cleanup):
