@@ -16,6 +16,8 @@ from support.world import name_of
 
 N1, N2, N3 = range(3)
 KEY = "color"
+DYNAMO = StoreConfig("default", w=1)
+"""A store with a number for `w`, in which a put is an eventual write at the levels "eventual" and "quorum"."""
 SCENARIOS: dict[str, Callable[[], RecordedWorld]] = {}
 
 
@@ -34,8 +36,8 @@ def cluster(old: bytes | None = None, **options: Any) -> RecordedWorld:
     return world
 
 
-def default_put(world: RecordedWorld, value: bytes) -> None:
-    """Send the two requests of a client's first put at the default level."""
+def eventual_put(world: RecordedWorld, value: bytes) -> None:
+    """Send the two requests of a client's first put with W = 1."""
     stamp = finished(world, world.request(N1, m.GetTimestamp, name_of(KEY), 5000, b"")).reply.stamp
     applied(world, world.write(KEY, value, N1, stamp=stamp))
 
@@ -82,19 +84,19 @@ def competing_coordinators() -> RecordedWorld:
 
 
 @scenario
-def first_default_put() -> RecordedWorld:
-    world = cluster()
+def first_eventual_put() -> RecordedWorld:
+    world = cluster(store=DYNAMO)
     world.show_syncs(KEY)
     world.note('A client puts "red" into a new key.')
-    default_put(world, b"red")
+    eventual_put(world, b"red")
     return world
 
 
 @scenario
-def strong_get_after_default_put() -> RecordedWorld:
-    world = cluster(b"red")
-    world.note('The key holds "red" from a strong put. A client puts "green" at the default level.')
-    default_put(world, b"green")
+def strong_get_after_eventual_put() -> RecordedWorld:
+    world = cluster(b"red", store=DYNAMO)
+    world.note('The key holds "red" from a strong put. A client puts "green" with W = 1.')
+    eventual_put(world, b"green")
     world.note("A default get asks one replica.")
     assert world.read(KEY, N2, strong=False) == b"green"
     world.note("A strong get follows.")
@@ -104,7 +106,7 @@ def strong_get_after_default_put() -> RecordedWorld:
 
 @scenario
 def quorum_put() -> RecordedWorld:
-    world = cluster()
+    world = cluster(store=DYNAMO)
     world.set_clock(N2, 300)
     loss = catch(world, m.Entry, target=N1)
     applied(world, world.write(KEY, b"red", N2, w=2))
@@ -118,8 +120,8 @@ def quorum_put() -> RecordedWorld:
 
 @scenario
 def quorum_get() -> RecordedWorld:
-    world = cluster()
-    default_put(world, b"red")
+    world = cluster(store=DYNAMO)
+    eventual_put(world, b"red")
     world.note('All replicas hold "red". A client reads with r=2.')
     assert world.read(KEY, N1, strong=False, r=2) == b"red"
     return world
@@ -127,8 +129,8 @@ def quorum_get() -> RecordedWorld:
 
 @scenario
 def read_repair() -> RecordedWorld:
-    world = cluster()
-    default_put(world, b"red")
+    world = cluster(store=DYNAMO)
+    eventual_put(world, b"red")
     loss = catch(world, m.Entry, target=N2)
     applied(world, world.write(KEY, b"green", N3, w=2))
     loss.stop()
@@ -159,11 +161,11 @@ def coordinator_crash() -> RecordedWorld:
 @scenario
 def no_quorum() -> RecordedWorld:
     world = cluster(b"red")
-    world.note("n1 is cut off from n2 and n3. A client tries a strong put there.")
+    world.note("n1 is cut off from n2 and n3. A client tries a default put there.")
     with isolated(world, N1):
         assert finished(world, world.put(KEY, b"green", N1)).kind is m.Failed
-        world.note("A default put needs only one replica.")
-        default_put(world, b"green")
+        world.note("A put with w=1 needs only one replica.")
+        eventual_put(world, b"green")
     return world
 
 
@@ -182,15 +184,15 @@ def hinted_handoff() -> RecordedWorld:
 
 
 def lose_write_to_n3(world: RecordedWorld) -> None:
-    """Run a default put that n3 misses without any node noticing."""
+    """Run an eventual put that n3 misses without any node noticing."""
     loss = catch(world, m.Entry, target=N3)
-    default_put(world, b"red")
+    eventual_put(world, b"red")
     loss.stop()
 
 
 @scenario
 def anti_entropy() -> RecordedWorld:
-    world = cluster()
+    world = cluster(store=DYNAMO)
     for host in world.hosts:
         host.node.background.anti_entropy.start()
     settle(world, 15.0)  # until the sessions that follow a start have ended
