@@ -141,7 +141,7 @@ def a_late_write_is_rejected_despite_a_neutral_record() -> None:
         else:
             refused = finished(world, world.put("k", b"v", b, etag="AAAA", attempt=2))
             assert refused.kind is m.Conflict
-        settle(world)
+        settle(world, 0.05)  # too short for the replicas to find out that the proposal is chosen
         entries.release()
         world.run()
         claim(read_local(world, a) is None, "a deleted value came back")

@@ -13,6 +13,8 @@ from kvnode.config import Config, StoreConfig, local
 from kvnode.testing.simulation.world import SimWorld
 
 CONFIG = replace(local(3), partitions=4)
+DYNAMO = replace(CONFIG, stores={"default": StoreConfig(w=1)})
+"""A cluster whose default puts and deletes are eventual writes with one copy (R256)."""
 VOLATILE = replace(CONFIG, stores={"default": StoreConfig(durability="os")})
 
 
@@ -29,6 +31,11 @@ def serving(config: Config = CONFIG) -> SimWorld:
     world = start_world(config)
     world.run(world.serving())
     return world
+
+
+def serving_dynamo() -> SimWorld:
+    """Return a serving world whose default store has `w = 1`."""
+    return serving(DYNAMO)
 
 
 def run(made: Any, main: Coroutine[Any, Any, Any]) -> Any:

@@ -1,4 +1,7 @@
-"""What one client sees at the default level while a node is away and after it returns (R111-R113)."""
+"""What one client sees at the default level while a node is away and after it returns (R111-R113).
+
+The tests of a write that only one replica has use a store with `w = 1`.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from dataclasses import replace
 from itertools import permutations, product
 
 import pytest
-from simulation.small import CONFIG, inside, run, serving
+from simulation.small import CONFIG, DYNAMO, inside, run, serving, serving_dynamo
 
 import kvclient
 from kvclient import Delete, Put
@@ -20,7 +23,7 @@ from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.simulator.mutants import lost_writes
 
 NAME = b"default\0k"
-FOUR_NODES = replace(local(4), partitions=4)
+FOUR_NODES = replace(local(4), partitions=4, stores=DYNAMO.stores)
 
 
 def cut(world: SimWorld, *hosts: SimHost, is_blocked: bool = True) -> None:
@@ -64,6 +67,22 @@ def lose_writes_from(world: SimWorld, host: SimHost) -> None:
         handlers[m.Entry] = lambda link, entry, take=handlers[m.Entry]: link.index == host.index or take(link, entry)
 
 
+# -- R256: a default write needs a majority
+
+
+@pytest.mark.reaches("cached-promise-lacks-quorum")
+@inside(serving)
+async def test_a_put_at_a_cut_off_node_fails_as_not_applied_and_names_the_remedy(world: SimWorld):
+    async with kvclient.connect(world.addresses) as kv:
+        await kv.put("k", 1)  # leaves a cached promise
+        cut(world, *world.hosts)
+        await asyncio.sleep(2.5)  # the nodes suspect each other, but their links are still open
+        with pytest.raises(kvclient.QuorumUnreachable, match="With w = 1"):
+            await kv.put("k", 2)
+        with pytest.raises(kvclient.QuorumUnreachable, match=r"not applied$"):
+            await kv.put("k", 2, operation_id=kv.new_operation_id())
+
+
 # -- R112: the client checks its reads
 
 
@@ -91,7 +110,7 @@ async def own_strong_write_is_read_after_its_coordinator_died(world: SimWorld) -
         assert not await kv.exists("k")
 
 
-@inside(serving)
+@inside(serving_dynamo)
 async def test_a_read_returns_the_newest_reply_while_the_only_copy_is_unreachable(world: SimWorld) -> None:
     primary = world.owners(NAME)[0]
     async with kvclient.connect(world.addresses) as kv:
@@ -147,7 +166,7 @@ async def test_a_forwarded_reply_does_not_count_as_that_of_a_missing_replica(wor
         assert kv._context.seen.version(NAME) == item.version
 
 
-# -- R111: a strong call sees the client's own default write
+# -- R111: a strong call sees the client's own eventual write
 
 
 def keep_apart(world: SimWorld, one: SimHost, other: SimHost) -> None:
@@ -156,8 +175,8 @@ def keep_apart(world: SimWorld, one: SimHost, other: SimHost) -> None:
         wire.latency_s = 0.004
 
 
-@inside(serving)
-async def test_a_session_read_sees_the_own_default_write(world: SimWorld) -> None:
+@inside(serving_dynamo)
+async def test_a_session_read_sees_the_own_eventual_write(world: SimWorld) -> None:
     other, _, holder = world.owners(NAME)
     lose_writes_from(world, holder)
     keep_apart(world, holder, other)
@@ -170,7 +189,7 @@ async def test_a_session_read_sees_the_own_default_write(world: SimWorld) -> Non
             assert item.value == value
 
 
-@inside(serving)
+@inside(serving_dynamo)
 async def test_a_late_acknowledgement_of_an_older_write_does_not_hide_the_newer_one(world: SimWorld) -> None:
     late, holder, _ = world.owners(NAME)
     lose_writes_from(world, holder)
@@ -202,7 +221,7 @@ async def test_a_node_that_forwarded_the_own_write_is_not_taken_to_have_it(world
 
 
 @pytest.mark.parametrize("first", ["get", "touch"])
-@inside(serving)
+@inside(serving_dynamo)
 async def test_a_touch_is_hedged_once_a_strong_result_has_included_the_own_write(world: SimWorld, first: str) -> None:
     async with kvclient.connect(world.addresses) as kv:
         await kv.put("k", 1)
@@ -213,7 +232,7 @@ async def test_a_touch_is_hedged_once_a_strong_result_has_included_the_own_write
         assert world.loop.time() - began_s < 1  # the client suspects the node only later
 
 
-@inside(serving)
+@inside(serving_dynamo)
 async def test_a_strong_read_sees_the_own_write_that_its_holder_passed_on_before_it_lost_its_quorum(world: SimWorld):
     holder, other, _ = world.owners(NAME)
     async with kvclient.connect(world.addresses) as kv:
@@ -312,7 +331,7 @@ async def frozen_node_shows_no_old_value(world: SimWorld) -> None:
 
 
 @pytest.mark.slow
-@inside(serving)
+@inside(serving_dynamo)
 async def test_catching_up_ends_under_constant_writes_and_with_a_dead_peer(world: SimWorld) -> None:
     away, _, dead = world.owners(NAME)
     async with kvclient.connect(world.addresses) as kv:
@@ -344,7 +363,7 @@ async def test_without_hints_a_node_catches_up_by_anti_entropy(world: SimWorld) 
         heal(world)
         await until(lambda: cause(away) == CATCHING_UP)
         await until(lambda: not cause(away))
-        assert away.node.registers.known(away.node.view.of(NAME).prefix + NAME).overlay
+        assert away.node.registers.known(away.node.view.of(NAME).prefix + NAME).committed_ballot
 
 
 @pytest.mark.slow
@@ -363,7 +382,7 @@ async def test_a_returning_node_catches_up_within_one_retry_interval_for_each_pe
     await until(lambda: not away.node.registers.awaited, within_s=2.5 * (len(world.hosts) - 1))
 
 
-@inside(serving)
+@inside(serving_dynamo)
 async def test_nodes_that_all_catch_up_all_serve(world: SimWorld) -> None:
     async with kvclient.connect(world.addresses) as kv:
         cut(world, *world.hosts)
@@ -387,7 +406,7 @@ CASES = [
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("scenario", [scenario for scenario, _ in CASES])
 def test_the_scenario_passes(scenario) -> None:
-    world = serving()
+    world = serving_dynamo()
     run(world, scenario(world))
 
 
@@ -396,7 +415,7 @@ def test_the_scenario_passes(scenario) -> None:
 @pytest.mark.parametrize(("scenario", "mutant"), CASES)
 def test_the_scenario_fails_with_its_mutant(scenario, mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
-    world = serving()
+    world = serving_dynamo()
     with pytest.raises(AssertionError):
         run(world, scenario(world))
 
@@ -421,7 +440,7 @@ def test_an_add_sees_the_own_write_although_a_concurrent_put_changes_the_holder(
             await kv.put("k", 30)
             assert (await adding).value in (21, 31)
 
-    world = serving(replace(local(5), partitions=8, stores={"default": StoreConfig(replicas=5)}))
+    world = serving(replace(local(5), partitions=8, stores={"default": StoreConfig(replicas=5, w=1)}))
     run(world, scenario(world))
 
 
@@ -443,11 +462,11 @@ def test_an_add_that_began_before_the_puts_is_hedged_past_a_slow_node() -> None:
             older.finish(reply)
             await asyncio.wait_for(adding, 1)
 
-    world = serving()
+    world = serving_dynamo()
     run(world, scenario(world))
 
 
-@inside(serving)
+@inside(serving_dynamo)
 async def test_a_transaction_that_cannot_read_the_own_write_is_unknown_only_if_its_id_may_be_used(world: SimWorld):
     async def outcome(operation_id) -> str:
         with pytest.raises(kvclient.KvError) as failure:

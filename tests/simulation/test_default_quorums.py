@@ -82,6 +82,8 @@ def test_only_stores_that_differ_from_the_default_store_are_named():
     assert store_summary.quorum_lines({"a": {"w": 3}, "b": {}, "default": {}}) == [
         "N=3, W=1, R=1: 2 nodes may be down for default calls, and 1 for strong calls",
         "store 'a': N=3, W=3, R=1: 0 nodes may be down for writes, 2 for reads, 1 for strong calls",
+        "stores 'default', 'a', 'b' can lose an acknowledged write: to prevent that, remove the number for w, so that"
+        ' it is "majority"',
     ]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from simulation.small import inside, serving
+from simulation.small import inside, serving, serving_dynamo
 
 import kvclient
 from kvnode.testing.simulated import SimulatedFaults
@@ -28,7 +28,7 @@ async def test_each_error_names_the_failed_node(world, fault, options):
         assert {text for text in await errors() if "cannot reach n1)" not in text} == set()
 
 
-@inside(serving)
+@inside(serving_dynamo)
 async def test_a_timeout_at_a_frozen_node_does_not_blame_the_nodes_that_reported_it(world):
     frozen = world.owners(b"default\0k")[-1].name
     async with kvclient.connect(world.addresses) as kv:

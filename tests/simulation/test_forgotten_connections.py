@@ -88,7 +88,7 @@ def test_steady_writes_that_are_sent_once_wait_for_one_ping():
             await asyncio.sleep(2)
             with patch.object(connection_checks, "confirmed", wraps=connection_checks.confirmed) as confirmed:
                 for _ in range(6):
-                    await kv.put("k", 1, exactly_once=False)
+                    await kv.put("k", 1, w=1, exactly_once=False)
                     await asyncio.sleep(0.5)
             assert confirmed.call_count == 1
 

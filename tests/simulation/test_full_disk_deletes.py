@@ -30,7 +30,7 @@ async def fill(hosts):
 async def test_a_delete_supersedes_a_put_that_the_full_replicas_have_rejected(world, call):
     await fill(world.hosts[:2])
     async with kvclient.connect(world.addresses) as kv:
-        await kv.put("k", "secret")
+        await kv.put("k", "secret", w=1)
     world.pause(2)
     await asyncio.sleep(3)
     async with kvclient.connect(world.addresses, consistency="strong") as kv:

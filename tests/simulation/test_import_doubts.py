@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
-from simulation.small import inside, serving
+from simulation.small import DYNAMO, inside, serving
 
 import kvclient
 from kvclient.testing import Simulator
@@ -124,7 +124,7 @@ def test_an_own_write_that_the_majority_lacks_is_a_doubt():
             assert await contents(kv), "no write went to the node that was cut off"
             assert "may be incomplete: the keys of some expired rows may remain" in summary
 
-    Simulator(CONFIG)(scenario, seeds=1)
+    Simulator(DYNAMO)(scenario, seeds=1)
 
 
 @in_a_cluster

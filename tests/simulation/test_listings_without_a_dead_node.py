@@ -88,7 +88,7 @@ async def test_the_client_forgets_a_version_that_only_the_dead_node_had(world, k
     name = f"default\0{key}".encode()
     for host in world.hosts[:3]:
         host.node._table |= dict.fromkeys((m.Entry, m.Entries, m.Hints), lambda link, message: None)
-    await kv.put(key, b"v")
+    await kv.put(key, b"v", w=1)
     await begin_removal(world, kv)
     await asyncio.sleep(RECENT_MS / 1000)
     assert kv._context.seen.version(name) != NO_VERSION

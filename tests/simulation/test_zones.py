@@ -88,7 +88,7 @@ def test_sessions_and_hot_counters_stay_in_the_zone():
         session = kv.session()
         await asyncio.gather(*(session.put(key, 1) for key in KEYS))
         assert {await trips(session.get(key)) for key in KEYS} == {0}
-        assert {await trips(kv.store("counters").add(key, 1)) for key in KEYS[:4] * 20} == {0}
+        assert {await trips(kv.store("counters", w=1).add(key, 1)) for key in KEYS[:4] * 20} == {0}
 
     in_zone_a(work)
 

@@ -12,6 +12,7 @@ import math
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -20,8 +21,9 @@ import kvclient
 import kvclient.sync
 from kvclient.wire import frames
 from kvclient.wire.client_messages import PURPOSE_EXTRA
+from kvclient.wire.stores import MAJORITY
 from kvclient.wire.values import Version, body_version
-from kvnode.config import Limits
+from kvnode.config import Limits, StoreConfig
 from kvnode.local.plan import free_ports
 from kvnode.server import messages as m
 from support.fixed_schedules import finished
@@ -196,9 +198,10 @@ def count_only_idle_time(loop: Any) -> None:
 class ScriptedCluster:
     """Scripted nodes, backed by a `World` of real nodes that serve every request that no rule handles."""
 
-    def __init__(self, nodes: int = 3, merging: tuple[str, ...] = ()) -> None:
+    def __init__(self, nodes: int = 3, merging: tuple[str, ...] = (), w: int | str = MAJORITY) -> None:
         self.nodes = [Node(self, index) for index in range(nodes)]
-        self.world = World(nodes, limits=Limits(commit_delay_s=0.0), merging=merging)
+        store = StoreConfig("default", replicas=min(3, nodes), w=w)
+        self.world = World(nodes, store=store, limits=Limits(commit_delay_s=0.0), merging=merging)
         self.stats = self.world.hosts[0].node.clients.welcome(None)
         self.preference = self.stats["preference"]
         self.stores, self.limits = self.stats["stores"], self.stats["limits"]
@@ -287,8 +290,8 @@ class ScriptedCluster:
 
 
 @pytest.fixture
-async def cluster() -> AsyncIterator[ScriptedCluster]:
-    scripted = ScriptedCluster()
+async def cluster(make_cluster: Any) -> AsyncIterator[ScriptedCluster]:
+    scripted = make_cluster()
     await scripted.start()
     yield scripted
     await scripted.close()
@@ -300,8 +303,12 @@ async def kv(cluster: ScriptedCluster) -> kvclient.Kv:
 
 
 @pytest.fixture
-def make_cluster() -> type[ScriptedCluster]:
-    return ScriptedCluster
+def make_cluster(request: pytest.FixtureRequest) -> Callable[..., ScriptedCluster]:
+    return partial(ScriptedCluster, w=getattr(request, "param", MAJORITY))
+
+
+with_w_1 = pytest.mark.parametrize("make_cluster", [1], indirect=True, ids=["w=1"])
+"""Gives the test's default store `w = 1`, so that its puts and deletes are eventual writes (R256)."""
 
 
 @pytest.fixture

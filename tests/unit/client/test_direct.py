@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from support.scripted_cluster import set_hedging
+from support.scripted_cluster import set_hedging, with_w_1
 
 import kvclient
 import kvclient.sync
@@ -77,6 +77,7 @@ def test_calls_on_one_key_do_not_need_the_event_loop(warm: kvclient.sync.Kv, mon
         release.set()
 
 
+@with_w_1
 def test_an_eventual_write_follows_what_another_thread_has_read(served: Any, warm: kvclient.sync.Kv) -> None:
     """R50."""
     with ThreadPoolExecutor(1) as pool:
@@ -95,6 +96,7 @@ def test_a_write_whose_direct_connection_breaks_is_retried_and_applied_once(
 
 
 @pytest.mark.parametrize("overdue", [m.GetTimestamp, m.Write])
+@with_w_1
 def test_a_late_reply_is_received_on_the_loop_without_sending_again(
     served: Any, warm: kvclient.sync.Kv, overdue: type[m.Message]
 ) -> None:
@@ -112,6 +114,7 @@ def test_a_late_reply_is_received_on_the_loop_without_sending_again(
     assert direct_peers(node) == connections
 
 
+@with_w_1
 def test_an_overtaken_direct_write_takes_the_offered_version(served: Any, warm: kvclient.sync.Kv) -> None:
     """R224."""
     offered = b"\0" + version_successor(warm.put("k", 0).version)

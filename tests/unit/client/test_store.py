@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
+from support.scripted_cluster import with_w_1
 
 import kvclient
 from kvnode.server import messages as m
@@ -61,6 +62,7 @@ async def test_an_item_is_frozen_and_can_be_pickled_and_copied(kv: kvclient.Kv) 
         ({"etag": "x", "concurrency": "last-write"}, m.Mutate),
     ],
 )
+@with_w_1
 async def test_a_conditional_write_is_strong_regardless_of_consistency(
     cluster: Any, kv: kvclient.Kv, options: dict[str, Any], kind: type[m.Message]
 ) -> None:
@@ -99,6 +101,7 @@ async def test_delete_is_idempotent_and_checks_an_etag(cluster: Any, kv: kvclien
         await kv.delete("k", concurrency="first-write")
 
 
+@with_w_1
 async def test_defaults_of_client_store_and_cluster_are_used_in_that_order(cluster: Any) -> None:
     cluster.stores["careful"] = {**cluster.stores["default"], "consistency": "strong", "ttl_s": 7, "r": 2}
     kv = await cluster.connect(timeout=3, ttl=9)
@@ -186,6 +189,7 @@ async def test_a_value_at_the_size_limit_is_accepted(kv: kvclient.Kv) -> None:
     assert (await kv.get("k")).value == value
 
 
+@with_w_1
 async def test_an_eventual_write_carries_the_highest_observed_version(cluster: Any, kv: kvclient.Kv) -> None:
     """R50: it is therefore ordered after every value that its client has observed."""
     strong = await kv.put("k", 1, consistency="strong")
@@ -203,6 +207,7 @@ async def test_an_eventual_write_carries_the_highest_observed_version(cluster: A
     assert cluster.requests(m.Write)[-1].token == newest.version
 
 
+@with_w_1
 async def test_a_superseded_write_is_reported_in_explain(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.everywhere(lambda message: m.Applied(message.number, bytes(44), 1) if type(message) is m.Write else None)
     assert (await kv.put("k", 1)).explain == {"superseded": True}
@@ -253,6 +258,7 @@ async def test_batch_calls_end_at_the_total_timeout(cluster: Any, kv: kvclient.K
     assert len(cluster.requests()) < 500
 
 
+@with_w_1
 async def test_an_eventual_write_carries_the_version_of_an_observed_tombstone(cluster: Any, kv: kvclient.Kv) -> None:
     """An eventual write must be ordered after a delete that its client has observed (R50)."""
     other, deleted = await cluster.connect(), []

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from support.scripted_cluster import with_w_1
 
 import kvclient
 from kvclient.net.connections import connection, hedging
@@ -70,6 +71,7 @@ async def test_an_overdue_strong_write_is_repeated_under_its_id_and_applied_once
 
 
 @pytest.mark.parametrize("overdue", [m.GetTimestamp, m.Write])
+@with_w_1
 async def test_a_hedged_eventual_write_has_one_version_and_is_read_back(
     cluster: Any, hedger: kvclient.Kv, overdue: type[m.Message]
 ) -> None:
@@ -83,6 +85,7 @@ async def test_a_hedged_eventual_write_has_one_version_and_is_read_back(
     assert await hedger.get("k") == item
 
 
+@with_w_1
 async def test_a_hedged_read_does_not_miss_the_clients_own_write(cluster: Any, hedger: kvclient.Kv) -> None:
     item = await hedger.put("k", 1)
     writer = next(node for node in cluster.nodes if node.name == hedger._pool.router.pick(b"default\0k").name)
@@ -116,6 +119,7 @@ async def test_a_call_does_not_fail_because_its_hedge_does(
     assert item is None if kind is m.Get else item.value == 1
 
 
+@with_w_1
 async def test_an_eventual_write_that_failed_over_is_read_from_the_node_that_has_it(
     cluster: Any, kv: kvclient.Kv
 ) -> None:
@@ -125,6 +129,7 @@ async def test_an_eventual_write_that_failed_over_is_read_from_the_node_that_has
     assert not primary.kinds(m.Get)
 
 
+@with_w_1
 async def test_a_write_that_cannot_be_repeated_is_not_hedged(make_cluster: Any) -> None:
     cluster = make_cluster(merging=("counter",))
     await cluster.start()
@@ -284,6 +289,7 @@ def contest(node: Any, strong_reply: Any = lambda message: None) -> None:
     node.rule = rule
 
 
+@with_w_1
 async def test_a_write_takes_only_one_offered_version(cluster: Any, kv: kvclient.Kv) -> None:
     overtake(cluster.primary("k"))
     await kv.put("k", 1)
@@ -292,6 +298,7 @@ async def test_a_write_takes_only_one_offered_version(cluster: Any, kv: kvclient
 
 @pytest.mark.parametrize("refuse", [overtake, contest])
 @pytest.mark.parametrize("fault", ["HOLD", "DROP"])
+@with_w_1
 async def test_a_write_keeps_its_version_if_another_attempt_may_be_stored(
     cluster: Any, hedger: kvclient.Kv, fault: str, refuse: Any
 ) -> None:
@@ -306,6 +313,7 @@ async def test_a_write_keeps_its_version_if_another_attempt_may_be_stored(
 
 @pytest.mark.parametrize("exactly_once", [True, False])
 @pytest.mark.parametrize("error", [kvclient.Overloaded, kvclient.QuorumUnreachable, kvclient.DeadlineExceeded])
+@with_w_1
 async def test_a_converted_write_that_is_not_applied_becomes_eventual_again(
     cluster: Any, kv: kvclient.Kv, error: type[kvclient.KvError], exactly_once: bool
 ) -> None:
@@ -315,6 +323,7 @@ async def test_a_converted_write_that_is_not_applied_becomes_eventual_again(
     assert (await kv.get("k")).value == 1
 
 
+@with_w_1
 async def test_a_converted_write_in_doubt_is_not_sent_again_and_has_no_id(cluster: Any, kv: kvclient.Kv) -> None:
     contest(cluster.primary("k"), lambda message: m.Failed(message.number, "outcome-unknown", "unknown", 1, "lost"))
     with pytest.raises(kvclient.OutcomeUnknown, match="read the key to check") as raised:
@@ -324,6 +333,7 @@ async def test_a_converted_write_in_doubt_is_not_sent_again_and_has_no_id(cluste
 
 
 @pytest.mark.parametrize(("timeout_s", "strong_ms"), [(0.4, 400), (0.8, 500), (10, 5000)])
+@with_w_1
 async def test_a_converted_write_leaves_time_for_an_eventual_one(
     cluster: Any, kv: kvclient.Kv, timeout_s: float, strong_ms: int
 ) -> None:

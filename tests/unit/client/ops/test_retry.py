@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import astuple
+from support.scripted_cluster import with_w_1
 
 import kvclient
 from kvclient.net.connections import node_health
@@ -67,6 +68,7 @@ async def test_a_strong_write_with_an_unknown_outcome_is_retried_with_the_same_i
     assert item == await kv.get("n")
 
 
+@with_w_1
 async def test_a_lost_write_without_exactly_once_is_unknown_and_not_resent(cluster: Any, kv: kvclient.Kv) -> None:
     """R25: this is the price of saving the round trip for the timestamp."""
     node = cluster.primary("k")
@@ -78,6 +80,7 @@ async def test_a_lost_write_without_exactly_once_is_unknown_and_not_resent(clust
 
 
 @pytest.mark.parametrize(("call", "failure"), [("put", "drop"), ("delete", "drop"), ("put", "clock-skew")])
+@with_w_1
 async def test_a_lost_or_rejected_eventual_write_is_retried_with_its_timestamp(
     cluster: Any, kv: kvclient.Kv, call: str, failure: str
 ) -> None:
@@ -90,6 +93,7 @@ async def test_a_lost_or_rejected_eventual_write_is_retried_with_its_timestamp(
 
 
 @pytest.mark.parametrize("failure", ["drop", "quorum-unreachable", "not-connected"])
+@with_w_1
 async def test_a_write_that_gets_no_timestamp_starts_over_on_another_node(
     cluster: Any, kv: kvclient.Kv, failure: str
 ) -> None:
@@ -104,6 +108,7 @@ async def test_a_write_that_gets_no_timestamp_starts_over_on_another_node(
     ]
 
 
+@with_w_1
 async def test_a_write_cancelled_before_its_timestamp_arrives_is_not_sent(cluster: Any, kv: kvclient.Kv) -> None:
     """R25."""
     node = cluster.primary("k")
@@ -139,7 +144,7 @@ async def test_rejection_by_every_replica_is_raised_before_the_deadline(cluster:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
     for call in (
         kv.put("k", 1, consistency="strong", timeout=60),
-        kv.put("k", 1, timeout=60),
+        kv.put("k", 1, w=1, timeout=60),
         kv.get("k", consistency="strong", timeout=60),
     ):
         async with asyncio.timeout(10):
@@ -211,12 +216,12 @@ async def test_a_timeout_is_outcome_unknown_for_a_write_and_deadline_exceeded_fo
 ) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].HOLD)
     with pytest.raises(kvclient.OutcomeUnknown) as unknown:
-        await kv.put("k", 1, consistency="strong", timeout=0.05)
+        await kv.put("k", 1, timeout=0.05)
     assert unknown.value.operation_id
     with pytest.raises(kvclient.OutcomeUnknown):
-        await kv.put("k", 1, timeout=0.05, exactly_once=False)
+        await kv.put("k", 1, w=1, timeout=0.05, exactly_once=False)
     with pytest.raises(kvclient.DeadlineExceeded):  # it was waiting for its timestamp, so it was never sent
-        await kv.put("k", 1, timeout=0.05)
+        await kv.put("k", 1, w=1, timeout=0.05)
     with pytest.raises(kvclient.DeadlineExceeded):
         await kv.get("k", timeout=0.05)
 

@@ -366,9 +366,9 @@ async def test_a_retry_that_times_out_is_not_reported_as_not_applied(
     monkeypatch.setattr(runtime, "fraction", lambda: 1.0)
     operation = kv.new_operation_id()
     node = cluster.primary("n")
+    await kv.put("n", 1)
     node.rule = lambda message: (
         m.Conflict(message.number, cluster.body(message.name)) if type(message) is m.Mutate else None
     )
-    await kv.put("n", 1)
     with pytest.raises(kvclient.OutcomeUnknown):
         await kv.update("n", plus_one, operation_id=str(operation), timeout=0.05)

@@ -1,9 +1,9 @@
 """Fixtures that provide a scripted cluster and a client connected to it."""
 
 import pytest
-from support.scripted_cluster import cluster, kv
+from support.scripted_cluster import cluster, kv, make_cluster
 
-__all__ = ["cluster", "kv"]
+__all__ = ["cluster", "kv", "make_cluster"]
 
 
 @pytest.fixture(autouse=True)

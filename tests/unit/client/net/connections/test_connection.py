@@ -8,6 +8,7 @@ import logging
 from typing import Any
 
 import pytest
+from support.scripted_cluster import with_w_1
 from unit.name_server import name_server
 
 import kvclient
@@ -231,6 +232,7 @@ async def test_a_node_gets_no_requests_until_it_is_serving(cluster: Any) -> None
     assert len(node.kinds(m.Write)) == 1
 
 
+@with_w_1
 async def test_an_unresponsive_node_is_skipped_until_it_responds(cluster: Any, kv: kvclient.Kv) -> None:
     """A paused node must not block calls until their deadline. The test drives the ticks manually."""
     node = cluster.primary("k")
@@ -250,6 +252,7 @@ async def test_an_unresponsive_node_is_skipped_until_it_responds(cluster: Any, k
     assert len(node.hellos) == 1
 
 
+@with_w_1
 async def test_a_node_that_stays_unresponsive_is_disconnected(cluster: Any, kv: kvclient.Kv) -> None:
     node = cluster.primary("k")
     link = kv._pool.links[node.name]
@@ -281,6 +284,7 @@ async def test_garbage_closes_the_connection_and_the_client_recovers(
 
 
 @pytest.mark.parametrize("kind", [m.Page, m.TimestampReply])
+@with_w_1
 async def test_an_unexpected_reply_type_makes_the_outcome_of_a_write_unknown(
     cluster: Any, kv: kvclient.Kv, kind: type[m.Message]
 ) -> None:
