@@ -26,7 +26,6 @@ from kvnode.core.membership import Epoch
 from kvnode.core.placement import without_hosts
 from kvnode.core.quorum import Quorums
 from kvnode.core.ring import RingNode, RingRecord
-from kvnode.core.store_record import NO_RECORD
 from kvnode.server.cluster.epochs import load_epoch
 from kvnode.server.cluster.view import EPOCH, initial_epoch, ring_record
 from kvnode.server.rebalance.store_changes import has_data
@@ -124,7 +123,7 @@ def make_snapshot(epoch: Epoch, tagged: Sequence[str] = ()) -> Snapshot:
             for node in nodes.values()
         ],
         "stores": {name: {"replicas": n, "q1": q1, "q2": q2} for name, (n, q1, q2) in epoch.ring.stores.items()},
-    } | ({} if epoch.stores == NO_RECORD else {"has_store_record": True})
+    }
     return snapshot | ({"hash_tags": list(tagged)} if tagged else {})
 
 

@@ -313,7 +313,7 @@ class LoggedRows:
         self._is_stopped = True
 
     def finish(self) -> None:
-        """Move all rows to the database and remove the log, so that any release can open the directory. This blocks.
+        """Move all rows to the database and remove the log, so that the next start has nothing to replay. This blocks.
 
         It works on copies, so it may run on another thread while the event loop still reads rows.
         """

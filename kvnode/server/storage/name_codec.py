@@ -7,7 +7,7 @@ is empty or holds the header of the row's value (R252):
     header   version 44 | expires_at 8 | created_at 8 | tag 1
 
 The escape keeps a name before all longer ones that start with it. The partition is part of the entry, because a name
-can have rows in two partitions after a change of `hash_tags`. Releases up to 0.5 never read keys with this prefix.
+can have rows in two partitions after a change of `hash_tags`.
 """
 
 from __future__ import annotations

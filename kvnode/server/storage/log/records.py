@@ -14,8 +14,7 @@ A start of the node begins a new *cycle* of the log, whose records are numbered 
 checksum, so `synced` can be trusted even if the payload is torn. The salt is random, so that a stored value cannot
 imitate a record.
 
-The `format` byte is always the letter "l" so far. A release that changes the layout must choose another letter. It must
-also give the data directory a new format number, because release 0.3 would treat the new log as empty.
+The `format` byte is always the letter "l" so far. A release that changes the layout must choose another letter.
 """
 
 from __future__ import annotations

@@ -285,7 +285,7 @@ def member(path: Path, node_id: int, *others: int, epoch: int = 1) -> Path:
 
 
 def test_a_salvaged_backup_keeps_the_hash_tags_of_its_stores(tmp_path: Path) -> None:
-    """R162, R163: the directory also has a format that release 0.4 refuses."""
+    """R162, R163."""
     world = World(store=StoreConfig(hash_tags=True))
     world.put("a{t}", b"1")
     world.run(5.0)
@@ -294,7 +294,6 @@ def test_a_salvaged_backup_keeps_the_hash_tags_of_its_stores(tmp_path: Path) -> 
     directory.save_ring(make_snapshot(world.hosts[0].node.view.membership, ["default"]))
     directory.mark_clean()
     directory.close()
-    assert directory.identity.format == 8
     summary = salvage([path], tmp_path / "out.gz").summary
     assert (summary.keys, summary.settings) == (1, {"default": {"hash_tags": True}})
 
