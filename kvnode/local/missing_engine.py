@@ -12,6 +12,7 @@ from pathlib import Path
 from kvnode.config import Config
 from kvnode.local import saved_config
 from kvnode.local.statefile import LocalError
+from kvnode.server import stopped
 from kvnode.server.storage import backends, data_dir
 from kvnode.server.storage.errors import StorageError
 
@@ -48,7 +49,7 @@ def check(config: Config, source: Path | None) -> None:
 
 def _has_rocksdb(node: Path) -> bool:
     with suppress(StorageError):  # The node itself reports that.
-        identity = data_dir.read_identity(node)
+        identity = stopped.read_identity(node)
         return identity is not None and identity.has_rows and identity.engine == backends.ROCKSDB
     return False
 

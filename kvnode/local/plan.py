@@ -220,20 +220,10 @@ def with_w_and_r_of(last: Mapping[str, StoreConfig], stores: Mapping[str, StoreC
 
 
 def _with_stored_types(config: Config, before: Config | None) -> Config:
-    """Return `config`, adjusted so that stores with plain values from release 0.1 do not become CRDT stores.
-
-    Some store names now have a CRDT type by default, but release 0.1 kept plain values under those names. If any node
-    has such values, the store gets the type "value" on all nodes. The nodes cannot decide this themselves, because each
-    sees only its own data. They could choose different types, and would then refuse to connect to each other (R89).
-    """
+    """Return `config`, adjusted so that stores with plain values do not become CRDT stores."""
     from kvnode.server.process import bootstrap
 
-    were_typed = bootstrap.predefined_crdt_stores(before) if before else set()
-    if bootstrap.predefined_crdt_stores(config) <= were_typed or statefile.is_supervised(config.data_dir):
-        return config
-    for node in config.nodes:
-        config = bootstrap.keep_value_stores_of(config, node.id)
-    return config
+    return config if statefile.is_supervised(config.data_dir) else bootstrap.keep_value_stores_of_all(config, before)
 
 
 def with_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig, ...] = ()) -> Config:

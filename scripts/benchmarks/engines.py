@@ -21,7 +21,7 @@ from typing import Any, Final
 import uvloop
 
 from kvclient.options import Consistency
-from kvnode.server.storage.data_dir import last_run
+from kvnode.server.stopped import last_run
 from scripts.benchmarks import cluster, ycsb
 from scripts.benchmarks.command import Report, number, options, some_of
 from scripts.benchmarks.common import machine, progress

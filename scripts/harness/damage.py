@@ -18,12 +18,12 @@ from tempfile import TemporaryDirectory
 from typing import Any, cast
 
 from kvnode.core.model.record import KeyState
+from kvnode.server.stopped import read_stopped
 from kvnode.server.storage import backends, sectors
 from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.log.files import WITNESS
 from kvnode.server.storage.log.records import record_at
-from kvnode.server.storage.offline import read_stopped
 from scripts.harness import stored_rows
 from scripts.harness.fuse_drive import SECTOR_BYTES, Drive
 from scripts.harness.stored_rows import NODE

@@ -18,8 +18,8 @@ import pytest
 
 TESTS = Path(__file__).parents[1]
 FOLDERS = ("counterexamples", "unit/client", "unit/config", "unit/core", "unit/server")
-EXCLUDED_FOLDERS = ("unit/server/storage",)
-"""The tests of storage write and sync real files, and a salvage starts a process."""
+EXCLUDED_FOLDERS = ("unit/server/migration", "unit/server/storage")
+"""These tests write and sync real files, and a salvage starts a process."""
 CASES_MAX = 2
 """The number of cases to run of each `sampled` series."""
 EXAMPLES_MAX = 5

@@ -17,25 +17,24 @@ import json
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from kvnode.config import MERGING_STORES, Config, StoreConfig, store_tables
+from kvnode.config import Config, StoreConfig, store_tables
 from kvnode.core.membership import Epoch
-from kvnode.core.placement import without_hosts
 from kvnode.core.quorum import Quorums
 from kvnode.core.ring import RingNode, RingRecord
+from kvnode.server import stopped
 from kvnode.server.cluster.epochs import load_epoch
-from kvnode.server.cluster.view import EPOCH, initial_epoch, ring_record
+from kvnode.server.cluster.view import EPOCH, ring_record
+from kvnode.server.migration import identity, placement, rocksdb_log, value_stores
 from kvnode.server.rebalance.store_changes import has_data
 from kvnode.server.rebalance.store_file import TYPES_META, load_saved
 from kvnode.server.storage import backends
 from kvnode.server.storage import data_dir as directory
-from kvnode.server.storage.database import Backend, Recovery
+from kvnode.server.storage.database import Backend, LastRun, Recovery
 from kvnode.server.storage.engine import Engine, RowReader
 from kvnode.server.storage.errors import StorageError
-from kvnode.server.storage.offline import read_stopped
 
 _UNKNOWN_ADDRESS = ("", 0)
 """Placeholder address of a node that is in neither the snapshot nor the file. It is replaced when that
@@ -63,6 +62,10 @@ def open_storage(
     `open_engine` takes the arguments of `DiskEngine.open`. Raises StorageError.
     """
     checked: list[tuple[Backend, Recovery]] = []
+
+    def check(backend: Backend, rows_path: Path, last: LastRun) -> None:
+        checked.append((backend, backend.check(rows_path, config.limits, rocksdb_log.with_logs(rows_path, last))))
+
     opened = directory.DataDirectory.open(
         config.data_dir / node_id,
         cluster=config.cluster_name,
@@ -71,7 +74,8 @@ def open_storage(
         volatile=any(store.durability == "os" for store in config.stores.values()),
         accept_data_loss=accept_data_loss,
         engine=config.storage_engine,
-        check=lambda backend, rows_path, last: checked.append((backend, backend.check(rows_path, config.limits, last))),
+        check=check,
+        upgrade=identity.upgrade,
     )
     try:
         loop = asyncio.get_running_loop()
@@ -86,6 +90,7 @@ def open_storage(
                 backend.name,
                 config.storage_engine,
             )
+        rocksdb_log.cut_torn_tail(opened.rows_path, may_have_lost=opened.may_have_lost)
         engine = open_engine(
             opened.rows_path,
             config.limits,
@@ -130,8 +135,8 @@ def make_snapshot(epoch: Epoch, tagged: Sequence[str] = ()) -> Snapshot:
 def latest_snapshot(data_dir: Path, cluster: str, started_with: Config | None = None) -> Snapshot | None:
     """Return the newest ring snapshot that any node of `cluster` saved under `data_dir`, or None if none has served.
 
-    A directory written by an older release has no snapshot. Its ring is then taken from `started_with`, if that is
-    given. `started_with` is the configuration with which the cluster was last started.
+    The ring of a directory without a snapshot is taken from `started_with`, if that is given. `started_with` is the
+    configuration with which the cluster was last started.
     """
     paths = sorted(path.parent for path in data_dir.glob(f"*/{directory.IDENTITY_FILE}"))
     snapshots = [snapshot for path in paths if (snapshot := _read_snapshot(path, cluster, started_with)) is not None]
@@ -148,22 +153,13 @@ def first_epoch(config: Config, name: str) -> Epoch:
         config.data_dir, config.cluster_name
     )
     if snapshot is None:
-        return _unlabelled(config) if directory.served_without_hosts(config.data_dir / name) else initial_epoch(config)
+        return placement.epoch_without_snapshot(config, stopped.read_identity(config.data_dir / name))
     configured = {node.id: (node.host, node.port) for node in config.nodes}
     addresses = {
         node["name"]: configured.get(node["name"]) or tuple(node.get("address", _UNKNOWN_ADDRESS))
         for node in snapshot["nodes"]
     }
     return Epoch(EPOCH, parse_ring(snapshot), None, addresses)
-
-
-def _unlabelled(config: Config) -> Epoch:
-    """Return the initial epoch of `config`, with a ring that ignores hosts when it places replicas (R124).
-
-    Clusters created by an earlier release use this placement.
-    """
-    epoch = initial_epoch(config)
-    return epoch._replace(ring=without_hosts(epoch.ring))
 
 
 def parse_ring(snapshot: Snapshot) -> RingRecord:
@@ -190,51 +186,35 @@ def difference(config: Config, ring: RingRecord) -> str:
 def _read_snapshot(path: Path, cluster: str, started_with: Config | None = None) -> Snapshot | None:
     """Return the ring snapshot in the data directory `path`, or None if that directory has not served `cluster`."""
     try:
-        if directory.cluster_served(path) != cluster:
+        if stopped.cluster_served(path) != cluster:
             return None
         if (snapshot := directory.read_ring(path)) or started_with is None:
             return snapshot
-        return make_snapshot((_unlabelled if directory.served_without_hosts(path) else initial_epoch)(started_with))
+        return make_snapshot(placement.epoch_without_snapshot(started_with, stopped.read_identity(path)))
     except StorageError:  # that node reports the error when it starts; it must not block the others
         return None
 
 
-def predefined_crdt_stores(config: Config) -> set[str]:
-    """Return the stores of `config` that have the name and the type of a CRDT store in the default configuration."""
-    return {name for name, type_ in MERGING_STORES if name in config.stores and config.stores[name].type == type_}
-
-
 def keep_value_stores(config: Config, engine: RowReader, partitions: int) -> Config:
-    """Return `config`, with predefined CRDT stores changed to type "value" if `engine` holds plain values in them.
+    """Return `config`, in which predefined CRDT stores that hold plain values in `engine` have the type "value"."""
+    return config if _has_record(engine) else value_stores.keep_value_stores(config, engine, partitions)
 
-    In release 0.1, stores with these names held plain values. The user never chose the CRDT type, so the mismatch must
-    not stop the node.
+
+def keep_value_stores_of_all(config: Config, before: Config | None) -> Config:
+    """Apply `keep_value_stores` for each stopped node of a local cluster, which last started with `before`.
+
+    The nodes cannot decide this themselves, because each sees only its own data. They could choose different types, and
+    would then refuse to connect to each other (R89).
     """
-    if _has_record(engine):
+    were_typed = value_stores.predefined_crdt_stores(before) if before else set()
+    if value_stores.predefined_crdt_stores(config) <= were_typed:
         return config
-    recorded = json.loads(engine.load_meta(TYPES_META) or b"{}")
-    stores = dict(config.stores)
-    for name in sorted(predefined_crdt_stores(config)):
-        if name not in recorded and has_data(engine, partitions, name):
-            _log.warning(
-                'store "%s" holds plain values, so it keeps type = "value" instead of "%s"; set that type in'
-                " [stores.%s] on every node, and use another name for the CRDT store",
-                *(name, stores[name].type, name),
-            )
-            stores[name] = replace(stores[name], type=StoreConfig.type)
-    return replace(config, stores=stores)
-
-
-def keep_value_stores_of(config: Config, node_id: str) -> Config:
-    """Return `config`, with predefined CRDT stores changed to type "value" if a stopped node has plain values in them.
-
-    This applies `keep_value_stores` to the data directory of `node_id`, if that directory has served this cluster.
-    """
-    path = config.data_dir / node_id
-    with suppress(StorageError, OSError):  # the node reports the error when it starts
-        if directory.cluster_served(path) == config.cluster_name:
-            with read_stopped(path) as rows:
-                return keep_value_stores(config, rows, config.partitions)
+    for node in config.nodes:
+        path = config.data_dir / node.id
+        with suppress(StorageError, OSError):  # the node reports the error when it starts
+            if stopped.cluster_served(path) == config.cluster_name:
+                with stopped.read_stopped(path) as rows:
+                    config = keep_value_stores(config, rows, config.partitions)
     return config
 
 
@@ -245,7 +225,7 @@ def stored_settings(config: Config) -> dict[str, StoreConfig]:
     """
     by_epoch = {}
     for node in config.nodes:
-        with suppress(StorageError, OSError), read_stopped(config.data_dir / node.id) as rows:
+        with suppress(StorageError, OSError), stopped.read_stopped(config.data_dir / node.id) as rows:
             if (epoch := load_epoch(rows)) and epoch.stores.tables:
                 by_epoch[epoch.number] = epoch.stores.tables
             elif saved := load_saved(rows):

@@ -11,8 +11,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from kvnode.core.model.record import KeyState
-from kvnode.server.storage import backends, data_dir, row_codec, row_delta
-from kvnode.server.storage.database import Damage, Row, StoppedDatabase
+from kvnode.server.storage import row_codec, row_delta
+from kvnode.server.storage.database import Backend, Damage, LastRun, Row, StoppedDatabase
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.log import recovery as log_recovery
 from kvnode.server.storage.log.files import LogFolder
@@ -78,21 +78,14 @@ class OfflineRows:
 
 
 @contextmanager
-def read_stopped(directory: Path) -> Iterator[OfflineRows]:
-    """Open the data directory of a stopped node for reading, and keep the node from starting meanwhile.
-
-    Raises StorageError if the node is running or nothing can be read, and OSError for errors other than damage.
-    """
-    rows = directory.resolve() / "rows"
+def read_rows(rows: Path, backend: Backend, last: LastRun) -> Iterator[OfflineRows]:
+    """Open the database and the log in the directory `rows` for reading. No node may start on them meanwhile."""
     damage = Damage()
-    with data_dir.kept_stopped(directory):
-        backend = backends.load(data_dir.engine_of(directory), directory)
-        last = data_dir.last_run(directory)
-        with backend.read_stopped(rows, last, damage) as database:
-            latest, lost, lost_files = log_recovery.salvage(
-                LogFolder(rows), database.checkpoint, last.reached, max(last.resumed, database.resumed)
-            )
-            damage.add(*lost_files, rows=lost)
-            logged = PendingRows()
-            logged.update(latest)
-            yield OfflineRows(database, logged, damage)
+    with backend.read_stopped(rows, last, damage) as database:
+        latest, lost, lost_files = log_recovery.salvage(
+            LogFolder(rows), database.checkpoint, last.reached, max(last.resumed, database.resumed)
+        )
+        damage.add(*lost_files, rows=lost)
+        logged = PendingRows()
+        logged.update(latest)
+        yield OfflineRows(database, logged, damage)

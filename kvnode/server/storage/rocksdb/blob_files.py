@@ -3,7 +3,7 @@
 RocksDB keeps large rows in blob files. When one is damaged, RocksDB's error message does not name the file.
 
 The layout below is from db/blob/blob_log_format.h of RocksDB. Sizes are in bytes, integers are little-endian, and CRCs
-are masked (`wal_check.masked`).
+are masked (`log_format.masked`).
 
     file     header | records | footer
     header   magic 4 | version 4 | 22 bytes, which are zero for the default column family without compression or expiry
@@ -19,7 +19,7 @@ from typing import Final
 
 from crc32c import crc32c
 
-from kvnode.server.storage.rocksdb.wal_check import masked
+from kvnode.server.storage.rocksdb.log_format import masked
 
 _MAGIC: Final = (0x00248F37).to_bytes(4, "little")
 _HEADER: Final = _MAGIC + (1).to_bytes(4, "little") + bytes(22)

@@ -5,8 +5,6 @@ would therefore freeze the whole node, even on another thread, so a write that w
 
 Workarounds, each covered by a test:
 - An iterator stops silently at a corrupt block, so its status is checked at the end.
-- Releases 0.1 and 0.2 used RocksDB's log, whose recovery skips zeroed parts and rejects some torn tails. `wal_check`
-  inspects that log first.
 - The iterators of a rocksdict snapshot ignore the snapshot. One iterator is kept instead, whose view never changes.
 - An iterator refers to the bytes of its upper bound without owning them, and `set_iterate_lower_bound` sets the upper
   bound. A reverse scan therefore compares the keys itself.

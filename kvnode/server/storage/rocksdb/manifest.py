@@ -1,6 +1,6 @@
 """Read RocksDB's manifest, and build substitute manifests for reading a damaged database.
 
-The manifest lists the live table and blob files, as a series of *edits* in the record format that `wal_check`
+The manifest lists the live table and blob files, as a series of *edits* in the record format that `log_format`
 describes. The file `CURRENT` names it. An edit is a series of tagged fields, whose integers are varints. This module
 never decodes an edit; RocksDB does that. Source: db/version_edit.cc and db/blob/blob_file_addition.cc of RocksDB.
 """
@@ -16,7 +16,7 @@ from typing import Final
 
 from kvnode.server.storage import sectors
 from kvnode.server.storage.errors import DamagedRow
-from kvnode.server.storage.rocksdb.wal_salvage import append_batch, batches, intact_bytes
+from kvnode.server.storage.rocksdb.log_format import append_batch, batches, intact_bytes
 
 SEQUENCE_MAX: Final = 1 << 55
 """A sequence number above those of all stored rows, and below RocksDB's limit of 2^56."""

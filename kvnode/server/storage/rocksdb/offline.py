@@ -46,8 +46,6 @@ from kvnode.server.storage.rocksdb.views import (
     table_levels,
     views_of,
 )
-from kvnode.server.storage.rocksdb.wal_check import numbered_files
-from kvnode.server.storage.rocksdb.wal_salvage import LogCopier
 
 _BISECT_BYTES = 64
 """Precision of the bisection that finds the next readable key after a corrupt block.
@@ -146,7 +144,8 @@ def read_stopped(path: Path, last: LastRun, damage: Damage) -> Iterator[StoppedD
     with views_of(path) as views:
         _replace_damaged_files(views, damage)
         manifest, flushed = _choose_manifest(views, last, damage)
-        _copy_rocksdb_logs(views, flushed, damage)
+        if last.database_log:
+            views.files |= {copy.name: copy for copy in last.database_log.copy_intact(views.scratch, flushed, damage)}
         with views.open(manifest) as database:
             checkpoint = _checkpoint(database)
             if not (last.is_clean or checkpoint.sequence or views.names(".log") or any(path.glob("*.wal"))):
@@ -218,17 +217,6 @@ def _omits_only_obsolete_files(views: Views, manifest: Manifest, database: Rdict
     except StorageError:
         return set(table_levels(database)) <= set(views.files) and not views.hides_rows(database)
     return True
-
-
-def _copy_rocksdb_logs(views: Views, flushed: int, damage: Damage) -> None:
-    copier = LogCopier(flushed)
-    logs = numbered_files(views.rows, ".log")
-    for log in logs:
-        views.files[log.name] = views.scratch / log.name
-        with views.files[log.name].open("wb") as copy:
-            copier.copy(sectors.read(log)[0], copy)
-    if copier.lost:
-        damage.add(*(log.name for log in logs), rows=copier.lost)
 
 
 def _checkpoint(database: Rdict) -> Checkpoint:

@@ -11,16 +11,15 @@ manifest. It accepts that state if these checks show that no data is missing:
 - The database's position in the write-ahead log (its checkpoint) is not behind the one saved in `progress.json`.
 - The write-ahead log holds every synced record from that checkpoint on.
 
-A node leaves no write-ahead log after a clean stop, or after a run of release 0.1 or 0.2. Some releases also record no
-checkpoint. Without a log, at least one of these must be true:
+A node leaves no write-ahead log after a clean stop, and `progress.json` may be missing. Without a log, at least one of
+these must be true:
 
-- RocksDB's own log continues where the manifest ends.
+- RocksDB's own log (`LastRun.database_log`) continues where the manifest ends.
 - The table files that the manifest omits hold no newer writes.
 """
 
 from __future__ import annotations
 
-import os
 from functools import partial
 from pathlib import Path
 
@@ -34,11 +33,10 @@ from kvnode.server.storage.log import recovery as log_recovery
 from kvnode.server.storage.log.files import SEGMENTS, LogFolder
 from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint
 from kvnode.server.storage.rocksdb.errors import storage_error
+from kvnode.server.storage.rocksdb.log_format import numbered_files
 from kvnode.server.storage.rocksdb.manifest import Manifest
 from kvnode.server.storage.rocksdb.options import database_options
 from kvnode.server.storage.rocksdb.views import Views, views_of
-from kvnode.server.storage.rocksdb.wal_check import check_logs, numbered_files
-from kvnode.server.storage.rocksdb.wal_salvage import torn_tail
 from kvnode.util import files
 
 
@@ -86,8 +84,7 @@ def _check(views: Views, manifest: Manifest, database: Rdict, last: LastRun) -> 
     has_own_log = any((path / name).exists() for name in SEGMENTS)
     if last.has_rows and not (last.is_clean or has_own_log or numbered_files(path, ".log")):
         raise DamagedRow(f"the write-ahead log (*.log) is missing from {path}")
-    torn_logs = torn_tail(path, may_have_lost=last.may_have_lost)
-    first_logged = check_logs(path, torn_logs)
+    first_logged = last.database_log.check() if last.database_log else 0
     if first_logged > database.latest_sequence_number() + 1:
         raise DamagedRow(f"the file {manifest.path} is truncated, or the oldest write-ahead log (*.log) is missing")
     if not (has_own_log or first_logged or last.may_have_lost) and views.hides_rows(database):
@@ -102,21 +99,14 @@ def _check(views: Views, manifest: Manifest, database: Rdict, last: LastRun) -> 
     checkpoint = Checkpoint.decode(row)
     rows, _ = log_recovery.recover(log, checkpoint, last.reached, str(manifest.path))
     warning = f"{manifest.path} has a torn or damaged end, which is dropped; no row is missing"
-    repair = partial(_repair, path, manifest, torn_logs)
+    repair = partial(_repair, path, manifest)
     return Recovery(log, checkpoint, rows, repair, "" if manifest.is_stored else warning)
 
 
-def _repair(path: Path, manifest: Manifest, torn_logs: dict[Path, int]) -> None:
-    """Cut torn ends off RocksDB's manifest and log, and delete its IDENTITY file if that is unreadable.
-
-    `torn_logs` maps the path of RocksDB's newest log to the size to which it must be truncated, if its end is torn.
-    """
+def _repair(path: Path, manifest: Manifest) -> None:
+    """Cut a torn end off RocksDB's manifest, and delete its IDENTITY file if that is unreadable."""
     identity = path / "IDENTITY"  # RocksDB restores it from the manifest.
     if identity.exists() and not sectors.read(identity)[1]:
         identity.unlink()
     if not manifest.is_stored:
         files.replace(manifest.path, manifest.content)  # Truncation would read a bad last sector.
-    for log, size in torn_logs.items():
-        with log.open("r+b") as file:
-            os.ftruncate(file.fileno(), size)
-            files.sync(file.fileno())

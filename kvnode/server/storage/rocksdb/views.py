@@ -22,8 +22,8 @@ from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.log.records import CHECKPOINT_KEY
 from kvnode.server.storage.rocksdb import blob_files, unverified
 from kvnode.server.storage.rocksdb.errors import storage_error
+from kvnode.server.storage.rocksdb.log_format import numbered_files
 from kvnode.server.storage.rocksdb.manifest import SEQUENCE_MAX, Manifest
-from kvnode.server.storage.rocksdb.wal_check import numbered_files
 
 AFTER_ALL_KEYS: Final = CHECKPOINT_KEY + b"\0"
 _PREFIX: Final = "kvnode-view-"

@@ -23,10 +23,10 @@ from typing import IO
 
 from kvclient import InvalidRequest
 from kvnode.config import Config, store_tables
+from kvnode.server import stopped
 from kvnode.server.cluster import generation
 from kvnode.server.process import systemd
-from kvnode.server.storage import backends, data_dir, offline
-from kvnode.server.storage.data_dir import DataDirectory
+from kvnode.server.storage import backends
 from kvnode.server.storage.database import Backend
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.sizes import fit_to_disk
@@ -55,7 +55,7 @@ def restore(config: Config, names: Sequence[str], backup: str) -> None:
     """
     paths = {name: config.data_dir / name for name in names}
     used = [path for path in paths.values() if _is_used(path)]
-    if any(data_dir.restored_digest(path) for path in used):
+    if any(stopped.restored_digest(path) for path in used):
         _log.info("--restore is ignored, because the data in %s was restored earlier and has been in use", used[0])
         return
     if used:
@@ -68,7 +68,7 @@ def restore(config: Config, names: Sequence[str], backup: str) -> None:
                 f"the backup's time is {ahead_s:,.1f} s ahead of this machine's clock; correct the clock, or start"
                 " without --restore and run `kvnode restore`"
             )
-        outdated = {name: path for name, path in paths.items() if data_dir.restored_digest(path) != state.digest}
+        outdated = {name: path for name, path in paths.items() if stopped.restored_digest(path) != state.digest}
         if outdated:
             _log.info("restoring %s: %s", backup, summary.describe())
             _build(config, outdated, state, file, summary)
@@ -77,10 +77,10 @@ def restore(config: Config, names: Sequence[str], backup: str) -> None:
 
 def _is_used(path: Path) -> bool:
     """Return whether a node has ever served clients or stored data for a peer, according to its data directory."""
-    found = data_dir.read_identity(path)
+    found = stopped.read_identity(path)
     if found is None or found.is_bound or not found.has_rows:
         return found is not None and found.is_bound
-    with offline.read_stopped(path) as rows:  # a node votes for a moment before its directory counts as bound
+    with stopped.read_stopped(path) as rows:  # a node votes for a moment before its directory counts as bound
         return rows.load_meta(generation.META) is not None
 
 
@@ -95,7 +95,7 @@ def _build(config: Config, paths: dict[str, Path], state: RestoredState, file: I
     backend = backends.load(backends.choose(config.storage_engine))
     with ExitStack() as stack:
         directories = {
-            name: stack.enter_context(closing(DataDirectory.claim(path, config.cluster_name, name, secrets.randbits)))
+            name: stack.enter_context(closing(stopped.claim(path, config.cluster_name, name, secrets.randbits)))
             for name, path in paths.items()
         }
         for name, directory in directories.items():  # a node may have run while the backup was being verified

@@ -23,12 +23,12 @@ from kvclient.wire.crdt import TYPES
 from kvclient.wire.lock_keys import is_queue_key
 from kvclient.wire.values import body_tag
 from kvnode.core.model.record import Entry, KeyState
+from kvnode.server import stopped
 from kvnode.server.coordinator.hints.store import PREFIX, parse_hint
 from kvnode.server.process.fd_limits import raise_limit
-from kvnode.server.storage import data_dir
 from kvnode.server.storage.database import Damage
 from kvnode.server.storage.errors import StorageError
-from kvnode.server.storage.offline import OfflineRows, read_stopped
+from kvnode.server.storage.offline import OfflineRows
 from kvnode.tools.admin import output
 from kvnode.tools.bulk.backup import archive
 from kvnode.tools.bulk.backup.archive import Summary, Tally, Writer
@@ -120,7 +120,7 @@ def salvage(directories: Sequence[Path], path: Path) -> Salvaged:
         try:
             salvage_sources.check_paths(unique, path)
             salvage_sources.check_settings(unique)
-            nodes = {directory: stack.enter_context(read_stopped(directory)) for directory in unique}
+            nodes = {directory: stack.enter_context(stopped.read_stopped(directory)) for directory in unique}
             salvage_sources.check_node_ids(nodes)
             outdated = salvage_sources.outdated(unique)
             tagged = salvage_sources.tagged_stores(unique)
@@ -156,7 +156,7 @@ def _merge(nodes: dict[Path, OfflineRows], outdated: list[Path], tagged: list[st
             transactions.examine(key, survivors)
     for key, survivors, intent in locked:
         backup.add(key, *transactions.resolve(survivors, intent))
-    cluster = next(filter(None, map(data_dir.cluster_name, nodes)), "")
+    cluster = next(filter(None, map(stopped.cluster_name, nodes)), "")
     return Salvaged(
         backup.end(tagged, cluster), backup.unconfirmed, list(transactions.doubts()), damage, backup.expired, outdated
     )

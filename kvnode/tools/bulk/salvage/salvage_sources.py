@@ -17,6 +17,7 @@ import msgspec
 from kvclient import ConfigError
 from kvclient.net.addressing.files import read_json
 from kvnode.core.membership import unpack
+from kvnode.server import stopped
 from kvnode.server.cluster.identity import ProcessIdentity
 from kvnode.server.storage import backends, data_dir
 from kvnode.server.storage.offline import OfflineRows
@@ -52,7 +53,7 @@ def check_settings(directories: list[Path]) -> None:
 
     Raises StorageError if a directory has an unknown format.
     """
-    names = {path: data_dir.cluster_name(path) for path in directories}
+    names = {path: stopped.cluster_name(path) for path in directories}
     partitions = {path: (data_dir.read_ring(path) or {}).get("partitions") for path in directories}
     for setting, values in (("name", names), ("partitions", partitions)):
         if len(distinct := {value: path for path, value in values.items() if value}) > 1:
@@ -107,7 +108,7 @@ def tagged_stores(directories: Iterable[Path]) -> list[str]:
 
 
 def _identity(path: Path) -> _Identity | None:
-    is_intact = data_dir.cluster_name(path) is not None
+    is_intact = stopped.cluster_name(path) is not None
     return msgspec.convert(read_json(path / data_dir.IDENTITY_FILE), _Identity) if is_intact else None
 
 

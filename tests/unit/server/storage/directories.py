@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from unit.server.storage.builders import key_state
 
+from kvnode.server.stopped import read_stopped
 from kvnode.server.storage.database import Damage
 from kvnode.server.storage.errors import StorageError
-from kvnode.server.storage.offline import read_stopped
 from scripts.harness.stored_rows import start, stop
 
 ROWS = 20

@@ -11,12 +11,12 @@ from unit.server.storage.builders import LIMITS, key, key_state, written
 from unit.server.storage.directories import overwrite, read
 
 from kvnode.core.model.record import Record
+from kvnode.server.stopped import read_stopped
 from kvnode.server.storage import row_delta
 from kvnode.server.storage.database import Backend, Damage
 from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.log.files import SEGMENTS
 from kvnode.server.storage.log.records import BLOCK_BYTES
-from kvnode.server.storage.offline import read_stopped
 
 
 @pytest.mark.parametrize(("record", "rows", "lost"), [(None, 19, 0), (4, 18, 1), (11, 20, 0)])

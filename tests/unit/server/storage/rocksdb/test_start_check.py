@@ -13,17 +13,17 @@ from support.crash_copies import copy_live
 from unit.server.storage.builders import LIMITS, key, key_state
 from unit.server.storage.directories import ROWS, assert_refused, rows_after_start, salvaged
 
+from kvnode.server.migration.rocksdb_log import with_logs
+from kvnode.server.stopped import read_stopped
 from kvnode.server.storage import row_codec
 from kvnode.server.storage.data_dir import PROGRESS_FILE
 from kvnode.server.storage.database import Damage, LastRun
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.log.files import SEGMENTS
-from kvnode.server.storage.offline import read_stopped
 from kvnode.server.storage.rocksdb import views
+from kvnode.server.storage.rocksdb.log_format import HEADER, append_batch
 from kvnode.server.storage.rocksdb.options import database_options
 from kvnode.server.storage.rocksdb.start_check import check_rows
-from kvnode.server.storage.rocksdb.wal_check import HEADER
-from kvnode.server.storage.rocksdb.wal_salvage import append_batch
 from scripts.harness.stored_rows import NODE, start, stop
 
 
@@ -136,11 +136,11 @@ def test_a_gap_between_the_manifest_and_rocksdbs_own_log_is_refused(tmp_path: Pa
     database.flush_wal(True)
     rows = copy_live(tmp_path / "live", tmp_path / "rows")
     database.close()
-    check_rows(rows, LIMITS, LastRun(has_rows=True))
+    check_rows(rows, LIMITS, with_logs(rows, LastRun(has_rows=True)))
     manifest = manifest_of(tmp_path)
     os.truncate(manifest, table_entries(manifest)[-1])
     with pytest.raises(DamagedRow, match=f"{manifest} is truncated"):
-        check_rows(rows, LIMITS, LastRun(has_rows=True))
+        check_rows(rows, LIMITS, with_logs(rows, LastRun(has_rows=True)))
 
 
 async def test_a_node_starts_without_a_temporary_directory(stopped: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,12 +19,12 @@ from support.crash_copies import copy_live
 from unit.server.storage.builders import LIMITS, key, key_state
 from unit.server.storage.directories import contents, overwrite
 
+from kvnode.server.stopped import read_stopped
 from kvnode.server.storage import row_codec
 from kvnode.server.storage.database import Damage, LastRun
 from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.errors import DamagedRow, StorageError
 from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint
-from kvnode.server.storage.offline import read_stopped
 from kvnode.server.storage.sqlite import files
 from kvnode.server.storage.sqlite.blocks import PAGE_BYTES, SCHEMA
 from kvnode.server.storage.sqlite.database import SqliteDatabase

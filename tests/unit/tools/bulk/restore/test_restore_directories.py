@@ -20,9 +20,10 @@ from support.simulated_backups import KEYS, backup
 
 from kvclient import ConfigError, InvalidRequest
 from kvnode.config import StoreConfig, local
+from kvnode.server import stopped
 from kvnode.server.cluster import epochs, generation
 from kvnode.server.cluster.view import View
-from kvnode.server.storage import backends, data_dir, name_codec, offline, row_codec
+from kvnode.server.storage import backends, data_dir, name_codec, row_codec
 from kvnode.server.storage.data_dir import DataDirectory
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.name_index import NameIndex
@@ -52,7 +53,7 @@ def restore(config, content=None, names=NAMES):
 
 
 def rows(config, name):
-    with offline.read_stopped(config.data_dir / name) as found:
+    with stopped.read_stopped(config.data_dir / name) as found:
         return dict(found.scan(b"", row_codec.META_PREFIX))
 
 
@@ -105,7 +106,7 @@ def test_the_name_index_of_a_restored_directory_is_built_later_and_hidden_from_s
             index.build_step()
         assert database.first_keys(name_codec.PREFIX, name_codec.END, False, 10_000) == expected
         database.flush()
-    with offline.read_stopped(config.data_dir / "n2") as found:
+    with stopped.read_stopped(config.data_dir / "n2") as found:
         assert dict(found.scan()) == rows(config, "n1")
         assert list(found.scan_meta(""))
         assert not found.damage
@@ -117,7 +118,7 @@ def test_each_key_is_on_exactly_its_replicas(tmp_path):
     config = replace(config, stores={**config.stores, "sessions": StoreConfig("sessions", replicas=2)})
     names = [node.id for node in config.nodes]
     restore(config, names=names)
-    with offline.read_stopped(config.data_dir / "n1") as found:
+    with stopped.read_stopped(config.data_dir / "n1") as found:
         view = View(config, 0, epochs.load_epoch(found))
     stored = [rows(config, name) for name in names]
     keys = {key for each in stored for key in each}
@@ -154,7 +155,7 @@ def test_a_store_keeps_its_replicas_or_the_command_says_that_they_differ(
     config, store = replace(local(nodes, tmp_path / "data"), partitions=8), stores[0]
     names = [node.id for node in config.nodes]
     restore(config, with_quorums(stores, *saved), names)
-    with offline.read_stopped(config.data_dir / "n1") as found:
+    with stopped.read_stopped(config.data_dir / "n1") as found:
         assert epochs.load_epoch(found).ring.quorums(store) == expected
     copies = Counter(key for name in names for key in rows(config, name) if key[2:].startswith(store.encode()))
     assert set(copies.values()) == {expected[0]}
@@ -182,7 +183,7 @@ def started(config, name):
     """Return the digest and all rows with which a node starts, or None if it refuses an unfinished directory."""
     try:
         with opened(config, name) as directory, database_of(directory, config) as database:
-            return data_dir.restored_digest(directory.path), list(database.scan(b"", b"\xff" * 4))
+            return stopped.restored_digest(directory.path), list(database.scan(b"", b"\xff" * 4))
     except StorageError as error:
         claim("was interrupted; start with --restore again" in str(error), f"a start fails: {error}")
         return None

@@ -28,8 +28,9 @@ from kvnode.core.model.version import ballot_make, version_eventual, version_str
 from kvnode.server import messages as m
 from kvnode.server.cluster.view import ring_key
 from kvnode.server.process.bootstrap import make_snapshot
+from kvnode.server.stopped import engine_of
 from kvnode.server.storage import backends, row_codec
-from kvnode.server.storage.data_dir import DataDirectory, engine_of
+from kvnode.server.storage.data_dir import DataDirectory
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import jsonl
 from kvnode.tools.bulk.backup import archive

@@ -14,10 +14,9 @@ from rocksdict import Rdict, WriteBatch
 from support.crash_copies import copy_live
 
 from kvnode.config import Limits
+from kvnode.server.migration.rocksdb_log import check_logs, torn_tail
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.rocksdb.options import database_options
-from kvnode.server.storage.rocksdb.wal_check import check_logs
-from kvnode.server.storage.rocksdb.wal_salvage import torn_tail
 
 BLOCK_BYTES = 32 * 1024
 RECORD_BYTES = 7
