@@ -65,6 +65,8 @@ def open_storage(
 
     def check(backend: Backend, rows_path: Path, last: LastRun) -> None:
         checked.append((backend, backend.check(rows_path, config.limits, rocksdb_log.with_logs(rows_path, last))))
+        # The new identity no longer shows that writes may be lost. After a crash, an uncut log would count as damaged.
+        rocksdb_log.cut_torn_tail(rows_path, may_have_lost=last.may_have_lost)
 
     opened = directory.DataDirectory.open(
         config.data_dir / node_id,
@@ -90,7 +92,6 @@ def open_storage(
                 backend.name,
                 config.storage_engine,
             )
-        rocksdb_log.cut_torn_tail(opened.rows_path, may_have_lost=opened.may_have_lost)
         engine = open_engine(
             opened.rows_path,
             config.limits,

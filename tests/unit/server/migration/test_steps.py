@@ -150,3 +150,13 @@ async def test_a_first_start_can_be_repeated_after_a_crash(tmp_path: Path, point
     fields = json.loads((root / NODE / data_dir.IDENTITY_FILE).read_text())
     assert (fields["format"], fields["node_id"], fields["since"]) == (data_dir.FORMAT, 7, fields["incarnation"])
     assert not bootstrap.first_epoch(config_of(root), NODE).ring.has_hosts
+
+
+@pytest.mark.patches
+@pytest.mark.slow
+@pytest.mark.parametrize("point", CRASH_POINTS)
+async def test_a_first_start_that_accepts_a_loss_can_be_repeated_after_a_crash(tmp_path: Path, point: str) -> None:
+    """R48: once the identity has the new boot id, nothing says any more that the log may have a hole."""
+    killed_by_0_1(tmp_path, hole_at=1, volatile=True, boot_id="before the reboot")
+    crash(tmp_path, point, accept_data_loss=True)
+    assert await rows_after_start(tmp_path / "crashed", accept_data_loss=True) == 1
