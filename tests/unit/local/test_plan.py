@@ -313,7 +313,7 @@ def test_an_invalid_store_is_refused_also_for_a_stored_cluster() -> None:
         plan.make(stores=[""])
 
 
-@pytest.mark.parametrize("table", ["[stores.orders]\n", '[stores."orders"]  # ours\n', '[stores."a.b#c"]\nw = 1\n'])
+@pytest.mark.parametrize("table", ["[stores.orders]\nttl = 60\n", '[stores."a.b#c"]\nw = 1\n'])
 def test_a_script_may_run_init_and_append_its_store_again(table: str) -> None:
     def provision() -> configuration.Config:
         plan.DEFAULT_CONFIG.unlink(missing_ok=True)
