@@ -11,6 +11,7 @@ is a violation or too many keys could not be checked.
   scripts/chaos.py --seconds 600 --report chaos.html    every fault, alone and in pairs
   scripts/chaos.py --faults pause,partition+kill-one    only these faults; + runs two together
   scripts/chaos.py --seconds 600 --evicting             also a store that evicts, and writes that meet purges
+  scripts/chaos.py --w 1                                stores with w = 1, whatever the seed
   scripts/chaos.py --perseus                            availability with one of three nodes isolated
 """
 
@@ -29,6 +30,7 @@ import click
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
+from kvclient.wire.stores import MAJORITY
 from kvnode.config.tables import STORAGE_ENGINES
 from kvnode.testing.checker.operation import describe
 from kvnode.testing.history.reporting import client_stats
@@ -44,6 +46,7 @@ CONVERGENCE_HEADERS = (
     "convergence", "keys", "converged after", "hints", "anti-entropy", "read repair", "resolved", "purged",
 )  # fmt: skip
 
+WS = ("1", MAJORITY)
 EVIDENCE_MAX = 10
 """Maximum number of operations printed per violation. The HTML report shows all of them."""
 
@@ -53,6 +56,7 @@ EVIDENCE_MAX = 10
 @click.option("--seconds", type=click.FloatRange(15), default=60.0, show_default=True, help="Total duration.")
 @click.option("--seed", type=int, default=None, help="Seed for faults, targets and operations. Default: random.")
 @click.option("--nodes", type=click.IntRange(3, 7), default=3, show_default=True, help="Number of nodes.")
+@click.option("--w", type=click.Choice(WS), help="The stores' W. Default: majority with an odd seed, and otherwise 1.")
 @click.option("--clients", type=click.IntRange(2, 64), default=24, show_default=True, help="Number of clients.")
 @click.option(
     "--heal-within",
@@ -80,6 +84,7 @@ def main(
     seconds: float,
     seed: int | None,
     nodes: int,
+    w: str | None,
     clients: int,
     heal_within: float,
     history: Path | None,
@@ -103,8 +108,9 @@ def main(
         plan = schedule.make(seconds, time.time_ns() % 1_000_000 if seed is None else seed, names)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--faults") from error
-    if is_perseus and engine != "auto":
-        raise click.UsageError("--perseus does not take --storage-engine")
+    if is_perseus and (engine != "auto" or w):
+        raise click.UsageError("--perseus does not take --storage-engine or --w")
+    w = w or WS[plan.seed % 2]
     os.umask(files.UMASK)  # nemeses create private keys, which nodes reject if others can read them (S8)
     if not disks.is_in_namespace():
         disks.enter_namespace()
@@ -112,7 +118,9 @@ def main(
         directory = keep or Path(scratch)
         if is_perseus:
             sys.exit(0 if perseus.main(directory, seconds) else 1)
-        run_log = _run(plan, directory, nodes, clients, heal_within, history, is_evicting=is_evicting, engine=engine)
+        run_log = _run(
+            plan, directory, nodes, clients, heal_within, history, is_evicting=is_evicting, engine=engine, w=w
+        )
     result = verdict.check_run(run_log)
     if page is not None:
         page.write_text(report.page(run_log, result), encoding="utf-8")
@@ -130,16 +138,22 @@ def _run(
     *,
     is_evicting: bool,
     engine: str,
+    w: str,
 ) -> run.RunLog:
     log = _timed()
     out: TextIO | None = history.open("w", encoding="utf-8") if history else None
     with cluster.running(
-        directory, nodes, small_disk=disks.is_in_namespace(), is_evicting=is_evicting, engine=engine
+        directory,
+        nodes,
+        small_disk=disks.is_in_namespace(),
+        is_evicting=is_evicting,
+        engine=engine,
+        w=w if w == MAJORITY else int(w),
     ) as chaos_cluster:
         disk = "a tmpfs in a user namespace" if chaos_cluster.small_disk else "simulated"
         run_log = run.RunLog(plan, nodes, disk, converge_s=converge_s)
-        log(f"seed {plan.seed}: {nodes} nodes, {len(plan.windows)} fault windows, about {plan.seconds:.0f} s")
-        recorder = CallLog(time.monotonic, chaos_cluster.replicas, out)
+        log(f"seed {plan.seed}: {nodes} nodes, w = {w}, {len(plan.windows)} fault windows, about {plan.seconds:.0f} s")
+        recorder = CallLog(time.monotonic, chaos_cluster.replicas, out, w_is_majority=chaos_cluster.w_is_majority)
         try:
             asyncio.run(run.run(chaos_cluster, run_log, recorder, clients, log))
         finally:  # a dead node can end the run before its verdict

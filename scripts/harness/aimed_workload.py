@@ -36,11 +36,9 @@ _WATCHED_FRACTION: Final = 0.3
 class AimedWorkload:
     """Makes and records the calls of all episodes."""
 
-    def __init__(
-        self, clock_s: Callable[[], float], rng: random.Random, replicas: int, timeout_s: float, *, has_stand_ins: bool
-    ) -> None:
+    def __init__(self, log: CallLog, rng: random.Random, timeout_s: float, *, has_stand_ins: bool) -> None:
         """`has_stand_ins` excludes `w="any"`, whose only copy may then be a hint that is lost (R114)."""
-        self.log = CallLog(clock_s, replicas)
+        self.log = log
         self._rng, self._timeout_s, self._options = rng, timeout_s, self.log.options
         self._by_prefix: set[int] = set()
         """The indexes of the deletes that `delete_prefix` made."""
@@ -155,7 +153,8 @@ class AimedWorkload:
                 self.log.ok(index)
 
     async def _delete_prefix(self, store: Store, key: str, level: Level) -> None:
-        with self.log.calling(_WRITER, "delete", dict.fromkeys(_under_prefix(key)), level) as indexes:
+        mode = "strong" if level == "strong" else "eventual"  # the default listing asks one replica in any store
+        with self.log.calling(_WRITER, "delete", dict.fromkeys(_under_prefix(key)), level, mode=mode) as indexes:
             self._by_prefix.update(indexes)
             await store.delete_prefix(key[:-1], timeout=self._timeout_s, **self._options[level])
             for index in indexes:

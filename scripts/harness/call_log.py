@@ -9,9 +9,13 @@ from typing import Any, Final, Literal, NamedTuple, TextIO
 from kvclient import EtagMismatch, Item, KvError, OperationRefused
 from kvnode.testing.checker.history import Recorder
 from kvnode.testing.checker.operation import Function, Mode, Operation, Value
+from scripts.harness.majority_writes import in_majority_store
 
 Level = Literal["default", "once", "any", "two", "all", "quorum", "session", "strong"]
-"""The level of a call. "once" means without retries; "any", "two" and "all" give W or R."""
+"""The level of a call. "once" means without retries; "any", "two" and "all" give W or R.
+
+In a store with `w = "majority"`, "once" also passes `w=1`, so that eventual writes meet the default ones.
+"""
 _MODES: Final[dict[Level, Mode]] = {"quorum": "quorum", "strong": "strong"}
 
 
@@ -30,12 +34,15 @@ class Failure(NamedTuple):
 class CallLog(Recorder):
     """A recorder that knows the levels, and turns errors into outcomes."""
 
-    def __init__(self, clock_s: Callable[[], float], replicas: int, out: TextIO | None = None) -> None:
+    def __init__(
+        self, clock_s: Callable[[], float], replicas: int, out: TextIO | None = None, *, w_is_majority: bool = False
+    ) -> None:
         super().__init__(lambda: round(clock_s() * 1e9), out)
+        self.replicas, self.w_is_majority = replicas, w_is_majority
         self.failures: list[Failure] = []
         self.options: dict[Level, dict[str, Any]] = {
             "default": {},
-            "once": {"exactly_once": False},
+            "once": {"exactly_once": False, "w": 1} if w_is_majority else {"exactly_once": False},
             "any": {"w": "any"},
             "two": {"r": 2, "w": 2},
             "all": {"r": replicas, "w": replicas},
@@ -57,12 +64,15 @@ class CallLog(Recorder):
     ) -> Iterator[list[int]]:
         """Record a call on the keys of `values`, and yield their indexes. The block records a success itself.
 
-        `fields` go to `invoke`. Among them, `copies` replaces the level's W or R.
+        `fields` go to `invoke`. Among them, `copies` replaces the level's W or R, and `mode` what the level promises.
         """
         mode, w = _MODES.get(level, "eventual"), self.options[level].get("w")
         if level == "session":
             mode, fields["session"] = "eventual" if f == "read" else "strong", client
-        fields = {"mode": mode, "copies": 0 if w == "any" else w} | fields
+        copies = fields.pop("copies", 0 if w == "any" else w)
+        if self.w_is_majority and f in ("write", "delete") and "mode" not in fields:
+            mode, copies = in_majority_store(mode, copies, self.replicas)
+        fields = {"mode": mode, "copies": copies} | fields
         indexes = [self.invoke(client, f, key, value, **fields) for key, value in values.items()]
         try:
             yield indexes

@@ -168,9 +168,11 @@ class PromiseWorkload:
         replicas: int,
         lifetime_s: float = inf,
         prefix: str = PREFIX,
+        *,
+        w_is_majority: bool = False,
     ) -> None:
         """`epoch_s` is the Unix time at which `clock_s` was 0, and `replicas` is the R and W of the level "all"."""
-        self.log = CallLog(clock_s, replicas)
+        self.log = CallLog(clock_s, replicas, w_is_majority=w_is_majority)
         self._clock_s, self._epoch_s, self._rng, self._lifetime_s = clock_s, epoch_s, rng, lifetime_s
         self._prefix = prefix
         self._etags: dict[tuple[str, str], str] = {}
@@ -233,11 +235,10 @@ class PromiseWorkload:
         value = self._rng.randrange(1, 1 << 48) if f in ("write", "cas", "create", "incr") else None
         ttl_ms = KEEP_TTL if name in ("keep", "update") else round(step.ttl_s * 1000) if value or f == "touch" else 0
         etag = {"cas": held, "drop": held, "incr existing": ANY_ETAG}.get(name)
-        # A listing reads a quorum without a round, and gives its client no version.
-        by, level = ("", "quorum") if name in ("count", "list", "delete prefix") else (client, step.level)
-        with self.log.calling(by, f, {key: value}, cast(Level, level), etag=etag, ttl_ms=ttl_ms, is_final=is_final) as (
-            index,
-        ):
+        by, fields = client, {"etag": etag, "ttl_ms": ttl_ms, "is_final": is_final}
+        if name in ("count", "list", "delete prefix"):  # these read a quorum without a round, and return no version
+            by, fields["mode"] = "", "quorum"
+        with self.log.calling(by, f, {key: value}, step.level, **fields) as (index,):
             await self._send(kv, name, self.log[index], self.log.options[step.level], min(timeout_s, step.timeout_s))
         call = self.log[index]
         if call.saw_etag and (held is None or self._rng.random() < 0.7):  # some conditions use an outdated ETag

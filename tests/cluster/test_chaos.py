@@ -25,7 +25,7 @@ def chaos(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]
 
 def test_replicas_that_do_not_converge_without_reads_are_a_violation() -> None:
     """R32: read repair would hide the divergence, so the final reads run after the convergence check."""
-    done = chaos("--seed", "3", "--faults", "kill-one", "--heal-within", "3", KVNODE_HOLD_REPAIR="1")
+    done = chaos("--seed", "3", "--w", "1", "--faults", "kill-one", "--heal-within", "3", KVNODE_HOLD_REPAIR="1")
     assert done.returncode == 1, done.stdout + done.stderr
     held = r"n\d holds .+; n\d holds .+; n\d holds .+"
     violation = rf"VIOLATION repair: \S+: after the last fault, its replicas did not converge: {held}\n"

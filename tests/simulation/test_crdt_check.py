@@ -9,7 +9,7 @@ from simulation.small import CONFIG, run, serving
 import kvclient
 from kvnode.config import StoreConfig
 from scripts.harness.simulator.crdt_check import CrdtWorkload
-from scripts.harness.simulator.scenario import Action
+from scripts.harness.simulator.scenario import Action, Cluster
 
 
 @pytest.mark.parametrize(
@@ -18,9 +18,9 @@ from scripts.harness.simulator.scenario import Action
 )
 def test_a_strong_read_is_checked_only_if_it_must_ask_a_replica_that_has_the_operation(q1, q2, w, is_checked):
     """R20: a fast read asks only N - Q2 + 1 replicas, which can be fewer than both quorums."""
-    store = StoreConfig("counter", type="counter", q1=q1, q2=q2)
+    store = StoreConfig("counter", type="counter", w=1, q1=q1, q2=q2)
     world = serving(replace(CONFIG, stores={**CONFIG.stores, "counter": store}))
-    workload = CrdtWorkload(world)
+    workload = CrdtWorkload(world, Cluster())
     workload._check_strong_read = AsyncMock()
 
     async def main():

@@ -38,6 +38,8 @@ class Access(NamedTuple):
     """The number of other replicas."""
     is_exposed: bool
     """Whether each of a write's copies can be read alone. Replicas learn a strong write's outcome after its client."""
+    w: int
+    """The W that a write has promised to readers. A strong write may be on more replicas, which hide it at first."""
     is_computed: bool
     is_cached: bool
     is_final: bool
@@ -49,6 +51,11 @@ class Access(NamedTuple):
         """Return whether this access consults a majority that is sure to show `earlier`."""
         may_give_up = earlier.may_be_intent and not self.awaits_outcome
         return self.is_majority and earlier.copies > self.spare and not may_give_up
+
+    def overlaps(self, earlier: Access) -> bool:
+        """Return whether this read asks a replica that is sure to show the write `earlier`, because W + R > N."""
+        showing = earlier.copies if self.copies > 1 else earlier.w  # one replica alone does not look for proposals
+        return earlier.is_exposed and not (self.is_write or self.is_strong) and showing > self.spare
 
 
 class Rule(NamedTuple):
@@ -77,7 +84,7 @@ RULES: Final = (
     Rule("quorum", "A quorum or strong call follows every quorum or strong write, and every strong read.",
          lambda a, b: _is_settled(a) and b.meets(a)),
     Rule("overlap", "A read follows a write if W + R > N.",
-         lambda a, b: a.is_exposed and not (b.is_write or b.is_strong) and a.copies > b.spare),
+         lambda a, b: b.overlaps(a)),
     Rule("mixed", "A strong write follows every call, at any level.",
          lambda a, b: b.is_write and b.is_strong and not b.is_computed),
     Rule("client", "A client's write follows what that client wrote or read.",
@@ -154,6 +161,7 @@ class Setup:
             copies=copies,
             spare=self.replicas - copies,
             is_exposed=is_write and (not is_strong or operation.copies is not None),
+            w=(operation.copies or 0) if is_strong else copies,
             is_computed=operation.f == "compute",
             is_cached=operation.max_age_ms > 0,
             is_final=operation.is_final,

@@ -206,7 +206,7 @@ class Injector(ObserverWrapper):
         if not _is_valid(store, method, run):
             fault.put_back()
             return await run()
-        needs_quorum = is_strong and store._defaults.settings.replicas > 1
+        needs_quorum = store._defaults.settings.replicas > 1 and (is_strong or _waits_for_peers(store, method, options))
         if not CALLS[method].writes:
             return await fault.read(run, timeout_s, needs_quorum=needs_quorum)
         operation_id = options.get("operation_id")
@@ -340,6 +340,12 @@ def _site_call(faults: CallFaults, method: str, origin: Origin, key: object) -> 
     if origin.is_anonymous and name:
         line += f" ({faults.family(line, name)})"
     return SiteCall(Site(line, method, origin.called_from), name, origin.callers)
+
+
+def _waits_for_peers(store: Store, method: str, options: Arguments) -> bool:
+    """Return whether the call is a write with a W above 1, as the default change of a CRDT is."""
+    level = {name: options.get(name) for name in ("consistency", "w")}
+    return CALLS[method].writes and store._defaults.write_plan(level).w > 1
 
 
 def _is_valid(store: Store, method: str, run: partial[Any]) -> bool:

@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
+from kvclient.wire.stores import MAJORITY
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import daemon, fault_cluster, plan, statefile
@@ -76,6 +77,11 @@ class ChaosCluster(fault_cluster.FaultCluster):
     def replicas(self) -> int:
         """The replication factor of the default store."""
         return self.config.stores["default"].replicas
+
+    @property
+    def w_is_majority(self) -> bool:
+        """Whether the stores have `w = "majority"` instead of a number."""
+        return self.config.stores["default"].w == MAJORITY
 
     @property
     def hosts(self) -> list[tuple[str, int]]:
@@ -166,7 +172,9 @@ class ChaosCluster(fault_cluster.FaultCluster):
         return [NodeExit(match[1], message) for message in messages if (match := _EXIT_MESSAGE.match(message))]
 
 
-def plan_cluster(directory: Path, nodes: int, *, is_evicting: bool = False, engine: str = "auto") -> Config:
+def plan_cluster(
+    directory: Path, nodes: int, *, is_evicting: bool = False, engine: str = "auto", w: int | str = MAJORITY
+) -> Config:
     """Return the configuration of a chaos cluster.
 
     Small write buffers make RocksDB create every kind of file. Anti-entropy runs often, and tombstones are purged in
@@ -175,7 +183,7 @@ def plan_cluster(directory: Path, nodes: int, *, is_evicting: bool = False, engi
     config = configuration.local(nodes, directory / "cluster")
     copies = min(nodes, REPLICAS_MAX)
     stores = {
-        name: replace(store, replicas=copies, q1=0, q2=0, gc_grace_s=GC_GRACE_S)
+        name: replace(store, replicas=copies, q1=0, q2=0, w=w, gc_grace_s=GC_GRACE_S)
         for name, store in config.stores.items()
     }
     if is_evicting:
@@ -193,13 +201,19 @@ def plan_cluster(directory: Path, nodes: int, *, is_evicting: bool = False, engi
 
 @contextmanager
 def running(
-    directory: Path, nodes: int, *, small_disk: bool, is_evicting: bool = False, engine: str = "auto"
+    directory: Path,
+    nodes: int,
+    *,
+    small_disk: bool,
+    is_evicting: bool = False,
+    engine: str = "auto",
+    w: int | str = MAJORITY,
 ) -> Iterator[ChaosCluster]:
     """Run a chaos cluster for the duration of the block.
 
     With `small_disk`, the first node gets a dedicated tmpfs that can be filled.
     """
-    config = plan_cluster(directory, nodes, is_evicting=is_evicting, engine=engine)
+    config = plan_cluster(directory, nodes, is_evicting=is_evicting, engine=engine, w=w)
     directory.mkdir(parents=True, exist_ok=True)
     disk = SmallDisk.mount(config.data_dir / config.nodes[0].id) if small_disk else None
     try:

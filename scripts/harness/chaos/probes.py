@@ -81,7 +81,8 @@ async def read(cluster: ChaosCluster, keys: dict[str, str], record_probe: Record
 def _writes(kv: Kv, key: str) -> dict[str, Callable[[], Awaitable[Any]]]:
     return {
         "strong write": lambda: kv.put(key, "no", consistency="strong", timeout=WRITE_TIMEOUT_S),
-        "eventual write": lambda: kv.put(key, "no", consistency="eventual", timeout=WRITE_TIMEOUT_S),
+        "default write": lambda: kv.put(key, "no", timeout=WRITE_TIMEOUT_S),
+        "eventual write": lambda: kv.put(key, "no", consistency="eventual", w=1, timeout=WRITE_TIMEOUT_S),
         "first-write": lambda: kv.put(f"{key}-new", "no", create=True, timeout=WRITE_TIMEOUT_S),
     }
 

@@ -250,6 +250,8 @@ class Client:
             crdt_history.outcomes[token] = error.outcome
             return
         crdt_history.outcomes[token] = "applied"
+        if mode == "eventual" and options["w"] is None:  # the default W is a majority
+            crdt_history.chosen |= {token}
         if mode == "eventual" and options["w"] == 1:
             crdt_history.single_copy[token] = self._node, call_ns, time.monotonic_ns()
         must = {token}
@@ -280,7 +282,10 @@ class Client:
             return await call(operation_id=error.operation_id, timeout=SETTLE_TIMEOUT_S)
 
     def _eventually(self) -> dict[str, Any]:
-        return {"w": self._rng.choice(self._copies), "timeout": _timeout.get()}
+        """Draw the options of a write at the eventual level. With `w = "majority"`, the default replaces a W of 2."""
+        log, w = self._recorder, self._rng.choice(self._copies)
+        is_default = log.w_is_majority and w == 2
+        return {"w": None if is_default else w, "timeout": _timeout.get()}
 
     # -- recording
 
@@ -298,7 +303,7 @@ class Client:
         *,
         etag: str | None = None,
         mode: Mode = "strong",
-        copies: int = 0,
+        copies: int | None = None,
     ) -> Iterator[int]:
         """Record an operation as `CallLog.calling` does, and remember the ETag or the failure with which it ends."""
         fields = {"etag": etag, "node": self._node, "copies": copies if mode == "eventual" else None}
@@ -311,7 +316,8 @@ class Client:
         if operation.status == "info":
             key.unknown += 1
         error = self._recorder.failures[-1].error
-        self._record_failure(f"{f} of {key.name}", error, needs_majority_only=mode == "strong" and not self._node)
+        is_for_majority = operation.is_strong and (mode == "strong" or copies is None)
+        self._record_failure(f"{f} of {key.name}", error, needs_majority_only=is_for_majority and not self._node)
 
 
 def _final_timeout_s() -> float:
@@ -353,8 +359,12 @@ class Load:
 
     def __post_init__(self) -> None:
         epoch_s, rng = time.time() - time.monotonic(), random.Random(self.rng.getrandbits(64))
-        self.promises = PromiseWorkload(time.monotonic, epoch_s, rng, self.cluster.replicas, PROMISE_KEYS_S)
-        self.aimed = AimedWorkload(time.monotonic, rng, self.cluster.replicas, TIMEOUT_S, has_stand_ins=True)
+        replicas, w_is_majority = self.cluster.replicas, self.cluster.w_is_majority
+        self.promises = PromiseWorkload(
+            time.monotonic, epoch_s, rng, replicas, PROMISE_KEYS_S, w_is_majority=w_is_majority
+        )
+        log = CallLog(time.monotonic, replicas, w_is_majority=w_is_majority)
+        self.aimed = AimedWorkload(log, rng, TIMEOUT_S, has_stand_ins=True)
 
     async def run(self, clients: int) -> None:
         """Run `clients` single-key clients and those of the other workloads until `stop` is set."""

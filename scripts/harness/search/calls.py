@@ -15,6 +15,7 @@ from kvnode.testing.checker.history import Recorder
 from kvnode.testing.checker.operation import ANY_ETAG, KEEP_TTL, Function, Value
 from kvnode.testing.checker.operation import Operation as Recorded
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
+from scripts.harness.majority_writes import in_majority_store
 from scripts.harness.search.arguments import BOUND, MAX_AGE_S, parameters, split_arguments
 from scripts.harness.search.cluster import Cluster
 from scripts.harness.search.script import STORE_TYPES, Part, Step, StoreType
@@ -145,11 +146,15 @@ class Call:
         sets_counter = self.type == "counter" and f != "incr"
         is_strong = step.ttl == "keep" or self.operation_id or sets_counter  # R87, R215
         level = "strong" if is_strong else step.level or "eventual"
-        w = 0 if step.w == "any" else step.w or self._start.w
+        w = 0 if step.w == "any" else step.w or self._start.write_copies
         copies = w if level == "eventual" else None
         if (etag or f == "create") and (step.w or copies == 1):
             copies = None  # of the writes that need consensus, only conditions promise the store's W to readers
-        self.begin(f, key, value, etag=etag, mode="strong" if level == "session" else level, copies=copies)
+        mode = "strong" if level == "session" else level
+        is_plain = self.type == "value" and f in ("write", "delete") and not etag
+        if self._start.w == "majority" and is_plain and mode != "strong":
+            mode, copies = in_majority_store(mode, None if step.w is None else w, self._cluster.replicas_max)
+        self.begin(f, key, value, etag=etag, mode=mode, copies=copies)
 
     def begin_listing(self, f: Function, *, complete: bool) -> bool | None:
         """Record the start of a listing, and return its argument `complete`."""

@@ -56,6 +56,8 @@ class Cluster:
 
     def __init__(self, start: Start) -> None:
         self.start = start
+        self.replicas_max = start.n
+        """The greatest N that a step has asked for."""
         self.store = "default" if start.type == "value" else "crdt"
         self.names = [f"n{number + 1}" for number in range(start.nodes + start.spares)]
         nodes = [NodeConfig(name, "127.0.0.1", 7401 + at, zone=name) for at, name in enumerate(self.names)]

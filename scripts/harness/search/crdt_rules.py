@@ -111,8 +111,7 @@ class CrdtCheck:
             write = replace(write, copies=1)
         a, b = self._access(write, is_write=True), self._access(read, is_write=False)
         is_in_session = write.session == read.session != ""
-        overlaps = a.is_exposed and not b.is_strong and a.copies > b.spare
-        return write.client == "start" or read.is_final or is_in_session or overlaps or _majorities_meet(a, b)
+        return write.client == "start" or read.is_final or is_in_session or b.overlaps(a) or _majorities_meet(a, b)
 
     def _access(self, operation: Operation, *, is_write: bool) -> Access:
         if operation.f in ("incr", "update"):  # unlike on plain values, these have the level of their call

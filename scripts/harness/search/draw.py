@@ -42,6 +42,16 @@ STARTS: Final = (
     *(Start("value", type=store_type) for store_type in STORE_TYPES[1:]),
 )
 """The start states, on three nodes with the default quorums. "settling" precedes two steps of the purge."""
+MAJORITY_STARTS: Final = (
+    Start("absent", w="majority"),
+    Start("value", w="majority"),
+    Start("value", w="majority", n=2),
+    Start("value", w="majority", wide=True),
+    Start("expiring", w="majority"),
+    Start("settling", w="majority"),
+    *(Start("value", w="majority", type=store_type) for store_type in STORE_TYPES[1:]),
+)
+"""Start states with the default W. With N = 2, every default read must follow every default write."""
 _SHAPES: Final = (
     (3, 0, 3),
     (3, 0, 3),
@@ -88,6 +98,11 @@ def draw_start(rng: Random) -> Start:
     return replace(start, apart=start.key == "a" and rng.random() < 0.4, cached=rng.random() < 0.7)
 
 
+def with_majority(rng: Random, shape: Start) -> Start:
+    """Draw a start state with `w = "majority"`: one of `MAJORITY_STARTS`, or one with the cluster of `shape`."""
+    return replace(shape, w="majority") if rng.random() < 0.4 else rng.choice(MAJORITY_STARTS)
+
+
 class Draw:
     """The random choices of one scenario. As in swarm testing, it favours one level, one call and one kind of fault."""
 
@@ -96,7 +111,7 @@ class Draw:
         self._cluster, self._start, self._faults = scenario.cluster, scenario.cluster.start, scenario.holds.active
         self._nodes = self._cluster.names[: self._start.nodes]
         self._may_change_ring = len(self._cluster.names) > self._start.n
-        has_own_sizes = max(self._start.w, self._start.r) > 1  # only the default level depends on them
+        has_own_sizes = max(self._start.write_copies, self._start.r) > 1  # only the default level depends on them
         self._levels = (*_LEVELS, *([None] * 30 if has_own_sizes else [rng.choice(_LEVELS)] * len(_LEVELS)))
         self._prefix_steps = len(scenario.steps)
         self._condition_chance = rng.choice((0.1, 0.1, 0.6))
@@ -155,7 +170,7 @@ class Draw:
             return Step("abort", by=by) if self._chance(0.2) else Step("wait")
         if start.spares and self._chance(0.7):
             return Step("join", self._cluster.names[-1], by=by)
-        if start.w == start.r == 1 and self._chance(0.5):
+        if start.w in (1, "majority") and start.r == 1 and self._chance(0.5):
             return Step("resize", value=self._rng.randint(2, len(self._cluster.names)), by=by)
         return Step("leave", self._rng.choice(owners).name, by=by)
 
@@ -197,6 +212,8 @@ class Draw:
         if name in LISTINGS and "-" in by and self._chance(0.8):
             by = f"zone-{self._node_of(by)}"
         fields = {"value" if field in ("amount", "element") else field: drawn[field] for field in kind.fields}
+        if self._start.w == "majority" and "w" in fields and level is None and self._chance(0.2):
+            fields["w"] = 1  # only such writes are eventual there, and they must not hide a default one
         if self._chance(self._extra_chance) and (names := extras(name, self._start.type)):
             fields["also"] = (rng.choice(names),)
         if self._chance(self._extra_chance) and "operation_id" in parameters(name):
@@ -213,7 +230,7 @@ class Draw:
         peers.sort(key=lambda peer: self._rng.random() - 0.4 * any(fault.endswith(peer) for fault in self._faults))
         needs_one = "w" in CALLS[step.name].fields and step.level is None and step.expect is None
         needed = (
-            (step.w if isinstance(step.w, int) else self._start.w) - 1
+            (step.w if isinstance(step.w, int) else self._start.write_copies) - 1
             if needs_one
             else len(self._cluster.owners()) // 2
         )
@@ -255,7 +272,7 @@ class Draw:
         rng, rows, is_outdated = self._rng, self._cluster.rows("a"), cache(self._is_outdated)
         groups: list[tuple[tuple[str, ...], int | None]]
         groups = [(group, None) for group in combinations(rows, len(self._cluster.owners()) // 2 + 1)]
-        if self._start.w + self._start.r > self._start.n:
+        if self._start.write_copies + self._start.r > self._start.n:
             groups += [(group, len(group)) for group in combinations(rows, self._start.r)]
         for group, r in rng.sample(groups, len(groups)):
             is_undecided = any(rows[node].accepted_ballot or has_write_intent(rows[node]) for node in group)

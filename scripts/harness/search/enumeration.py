@@ -7,7 +7,9 @@ from itertools import permutations, product, zip_longest
 from random import Random
 from typing import Final
 
-from scripts.harness.search.calls import LISTINGS
+from msgspec.structs import replace
+
+from scripts.harness.search.calls import CALLS, LISTINGS
 from scripts.harness.search.cluster import FAR_CLIENT, PLAIN_CLIENT
 from scripts.harness.search.forms import (
     THIRD,
@@ -103,8 +105,19 @@ def rivals(store_type: StoreType) -> Iterator[Script]:
             yield Script(_start(store_type, write), (*steps, end, last))
 
 
+def overlaps(store_type: StoreType) -> Iterator[Script]:
+    """With `w = "majority"`, a write waits for all replicas, and one whose commit is late is read alone (R243)."""
+    writes = [form for form in all_writes(store_type) if form.level in (None, "quorum") and form.expect is None]
+    reads = [form for form in all_calls(store_type) if form.level is None and "r" in CALLS[form.name].fields]
+    for write, read, (n, w) in product(writes, reads, ((3, 3), (2, None))):
+        if "w" in CALLS[write.name].fields:
+            first = first_call(write, "n1", by="zone-n1", w=w, hold=("n1>n2:Commits",), ms=30)
+            start = replace(_start(store_type, write, n), w="majority")
+            yield Script(start, (first, second_call(read, "n2", by="reader-n2")))
+
+
 FAMILIES: Final[dict[str, Callable[[StoreType], Iterator[Script]]]] = {
-    family.__name__: family for family in (arguments, sessions, bursts, contention, rivals)
+    family.__name__: family for family in (arguments, sessions, bursts, contention, rivals, overlaps)
 }
 NAMES: Final = (interruptions.__name__, *FAMILIES)
 

@@ -124,8 +124,16 @@ def settings(store_type: StoreType) -> Iterator[Setting]:
     yield Setting(growing, "zone-n1", (missed,))
     yield Setting(four, "zone-n1", (replace(missed, by="only-n4", hold=("n4>n2",)),))
     yield Setting(settling, "only-n2")
+    default, by_default = replace(value, w="majority"), replace(missed, level=None)
+    yield Setting(default, "zone-n1")
+    yield Setting(default, "only-n2", (by_default,))
+    yield Setting(replace(default, spares=1), "zone-n1", (by_default,))
     if store_type != "value":
         return
+    yield Setting(default, "only-n2", (replace(unshared, w=1),))
+    yield Setting(default, "only-n2", (*_skew("n3", "n2"), by_default))
+    yield Setting(replace(default, state="absent"), "only-n1", (killed,))
+    yield Setting(replace(default, nodes=2, n=2), "zone-n1")
     yield Setting(replace(value, other="B"), "only-n2")
     yield Setting(value, "only-n2", (replace(missed, name="delete", ttl=None),))
     yield Setting(value, "only-n2", (unshared,))
@@ -139,7 +147,7 @@ def settings(store_type: StoreType) -> Iterator[Setting]:
     yield Setting(replace(uncached, large=True), "only-n1", (Step("put", "b", forms.EARLIER, "plain", "strong"),))
     yield Setting(replace(value, nodes=2, n=1, apart=True), "only-n1")
     yield Setting(replace(value, nodes=5, n=5), "zone-n2")
-    yield Setting(replace(value, w=2, r=2), "only-n2", (replace(missed, level=None),))
+    yield Setting(replace(value, w=2, r=2), "only-n2", (by_default,))
     yield Setting(replace(four, state="absent"), "only-n2")
     stalled_join = Step("join", "n4", by="reader-n1", hold=("n1>n4:CheckRows", "n3>n4:CheckRows"), ms=30)
     for before in ((missed,), committed):

@@ -19,7 +19,7 @@ from kvnode.core.paxos.register import InvariantViolation
 from scripts.harness.search.arguments import parameters
 from scripts.harness.search.calls import CALLS, note_warning
 from scripts.harness.search.cluster import Cluster
-from scripts.harness.search.draw import STARTS, Draw, draw_start
+from scripts.harness.search.draw import STARTS, Draw, draw_start, with_majority
 from scripts.harness.search.holds import Holds, Point
 from scripts.harness.search.scenario import Scenario
 from scripts.harness.search.script import STEP_DEFAULTS, Script, Start, Step, format_script
@@ -35,6 +35,8 @@ EXCEPTION: Final = "exception"
 _CPU_S_MAX: Final = 60
 _SCENARIOS_PER_SHAPE: Final = 50
 """How often the search draws another cluster. Warming one up costs as much as several scenarios."""
+_MAJORITY_FRACTION: Final = 0.4
+"""The fraction of the fresh draws whose store has `w = "majority"` instead of a number."""
 _FORKS_PER_COPY: Final = 20
 """About this many forks cost as much as warming up another copy of a cluster."""
 _COPIES_MAX: Final = 32
@@ -159,6 +161,7 @@ class Runner:
     def search(self, seed: int, scenarios: int, openings: Sequence[Script] = ()) -> Iterator[Outcome]:
         """Yield the outcomes of random scenarios. Most continue one of `openings`, or a rare earlier situation."""
         rng, archive, shape = Random(seed), Archive(), STARTS[0]
+        kinds = Random(f"stores {seed}")
         for number in range(scenarios):
             if number % _SCENARIOS_PER_SHAPE == 0:
                 shape = draw_start(rng)
@@ -167,6 +170,8 @@ class Runner:
                 start, steps = rng.choice(openings)
                 script = Script(start, steps[: rng.randint(1, len(steps))])
             start = shape if rng.random() < 0.4 else rng.choice(STARTS)
+            if kinds.random() < _MAJORITY_FRACTION:
+                start = with_majority(kinds, shape)
             outcome = self.run(script or Script(start), rng.getrandbits(48))
             if not outcome.failure:
                 archive.add(outcome.script, outcome.situations)

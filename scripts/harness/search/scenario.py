@@ -406,7 +406,8 @@ class Scenario:
     def _resize(self, step: Step) -> None:
         n, ring = step.value, self.cluster.owners()[0].node.view.membership.ring
         ring = ring._replace(stores=dict.fromkeys(ring.stores, Quorums(n, n // 2 + 1, n // 2 + 1)))
-        self.setup = replace(self.setup, replicas=max(n, self.setup.replicas))
+        self.cluster.replicas_max = max(n, self.cluster.replicas_max)
+        self.setup = replace(self.setup, replicas=self.cluster.replicas_max)
         tombstones = self.cluster.oracle.tombstones
         tombstones.replicas = min(n, tombstones.replicas)
         self._request(step, m.ChangeMembership(0, "apply", "", "", 0, pack_ring(ring)))

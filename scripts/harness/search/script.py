@@ -15,6 +15,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args
 from msgspec import Meta, Struct, ValidationError, convert, structs, to_builtins
 
 from kvclient import Consistency
+from scripts.harness.majority_writes import majority
 
 State = Literal["absent", "value", "expiring", "deleted", "anchoring", "settling", "purged"]
 StoreType = Literal["value", "counter", "set", "siblings"]
@@ -34,7 +35,7 @@ class Start(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     nodes: int = 3
     spares: int = 0
     n: int = 3
-    w: int = 1
+    w: int | Literal["majority"] = 1
     r: int = 1
     q1: int = 0
     q2: int = 0
@@ -54,6 +55,11 @@ class Start(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     """Whether the zones are 1 ms apart, the client `far` exists, and `plain` and `zone-` clients hedge after 20 ms."""
     other: Literal["b", "B"] = "b"
     """The least key of a transaction is its primary, so "B" makes "a" a secondary key."""
+
+    @property
+    def write_copies(self) -> int:
+        """The number of replicas that a default write waits for."""
+        return majority(self.n) if self.w == "majority" else self.w
 
     @property
     def keys(self) -> tuple[str, str]:

@@ -26,6 +26,7 @@ from kvnode.testing.checker.report import Finding
 from kvnode.testing.checker.rules import ExtraRule, Setup
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.aimed_workload import AimedWorkload, Start
+from scripts.harness.call_log import CallLog
 from scripts.harness.checkers.outages import Conditions
 from scripts.harness.simulator.evictions import Evictions
 from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario
@@ -150,9 +151,8 @@ class AimedCheck:
         self._rng = world.stream("aimed")
         cluster = scenario.cluster
         has_stand_ins = cluster.nodes + cluster.spares > cluster.replicas
-        self.workload = AimedWorkload(
-            world.loop.time, self._rng, cluster.replicas, TIMEOUT_S, has_stand_ins=has_stand_ins
-        )
+        log = CallLog(world.loop.time, cluster.replicas, w_is_majority=cluster.w_is_majority)
+        self.workload = AimedWorkload(log, self._rng, TIMEOUT_S, has_stand_ins=has_stand_ins)
         self.isolate: Callable[[int, float], None] = lambda node, for_ms: None
         """Cuts a node off from its peers for a time."""
         self.hits: Counter[str] = Counter()

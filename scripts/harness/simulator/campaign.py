@@ -15,7 +15,7 @@ from scripts.harness.simulator.mutants.registry import BY_NAME
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.run import EXCEPTION, Problem, Verdict, run
 from scripts.harness.simulator.scenario import Scenario
-from scripts.harness.simulator.swarm import NO_BIAS, ORDINARY, Bias, draw
+from scripts.harness.simulator.swarm import BOTH_STORES, ORDINARY, Bias, draw
 
 CHUNK = 4
 """Number of seeds sent to a worker process at a time."""
@@ -76,7 +76,7 @@ def get_bias(mutant: str) -> Bias:
     """Return the scenario bias of the named mutant, or `ORDINARY` for an empty name."""
     if mutant:
         return BY_NAME[mutant].bias
-    return ORDINARY if has_oracle() else NO_BIAS  # a compiled run cannot purge or observe steps
+    return ORDINARY if has_oracle() else BOTH_STORES  # a compiled run cannot purge or observe steps
 
 
 def run_with_mutant(scenario: Scenario, mutant: str = "") -> Verdict:

@@ -18,7 +18,8 @@ from kvclient.item import item_from_body
 from kvnode.core.paxos.register import visible_body
 from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.checkers.tokens import TOKENS_MAX, applied, miscounts, operand, times
-from scripts.harness.simulator.scenario import Action
+from scripts.harness.majority_writes import majority
+from scripts.harness.simulator.scenario import Action, Cluster
 from scripts.harness.simulator.violation import fail_check
 
 TYPES: Final = ("counter", "set", "siblings")
@@ -39,8 +40,10 @@ def union(siblings: list[Any]) -> list[Any]:
 class CrdtWorkload:
     """Runs the CRDT operations of all clients in a run and checks the results."""
 
-    def __init__(self, world: SimWorld) -> None:
-        self._world = world
+    def __init__(self, world: SimWorld, cluster: Cluster) -> None:
+        self._world, self._cluster = world, cluster
+        self._on_majority: dict[str, set[int]] = defaultdict(set)
+        """In a store with `w = "majority"`, the tokens that must outlast the loss of a minority of the disks."""
         self.outcomes: dict[str, list[str]] = defaultdict(list)
         """The outcome of each operation on each key, in token order."""
 
@@ -61,8 +64,14 @@ class CrdtWorkload:
         if times(item.value, token) != 1:
             fail_check("CRDT operation is missing from its own response", f"{key}: {token} in {item.value!r}")
         settings = store._defaults.settings
-        is_met = act.copies > settings.replicas - min(settings.q1, settings.q2)  # a round may skip phase 1 (R19)
-        must_be_read = is_met and act.copies >= settings.q2  # a fast read asks only N - Q2 + 1 replicas (R20)
+        copies = act.copies
+        if self._cluster.w_is_majority and not act.strong:
+            default = majority(self._cluster.replicas)
+            copies = default if store.type == "siblings" else act.copies or default
+            if copies >= default and self._cluster.durability == "fsync":
+                self._on_majority[key].add(token)
+        is_met = copies > settings.replicas - min(settings.q1, settings.q2)  # a round may skip phase 1 (R19)
+        must_be_read = is_met and copies >= settings.q2  # a fast read asks only N - Q2 + 1 replicas (R20)
         if must_be_read and not act.strong and store.type != "siblings":
             await self._check_strong_read(store, act, key, token)
         if (is_met or act.strong) and store.type == "set" and token % 2:
@@ -120,7 +129,8 @@ class CrdtWorkload:
             value = union(item.siblings) if item and store_name(key) == "siblings" else item and item.value
             if not is_kept:  # a removed element may have reappeared
                 outcomes = ["unknown" if outcome == "deleted" else outcome for outcome in outcomes]
-            for message in miscounts(value, outcomes, applied(outcomes) if is_kept else ()):
+            required = [token for token in applied(outcomes) if is_kept or token in self._on_majority[key]]
+            for message in miscounts(value, outcomes, required):
                 fail_check("CRDT operation was miscounted", f"{key}: {message}")
 
     def _bodies(self, key: str, whole: set[int]) -> set[bytes]:

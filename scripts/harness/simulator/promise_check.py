@@ -119,7 +119,10 @@ class PromiseCheck:
         self._world, self._scenario = world, scenario
         self._rng = world.stream("promises")
         cluster = scenario.cluster
-        self.workload = PromiseWorkload(world.loop.time, WALL_EPOCH_MS / 1000 - EPOCH_S, self._rng, cluster.replicas)
+        epoch_s = WALL_EPOCH_MS / 1000 - EPOCH_S
+        self.workload = PromiseWorkload(
+            world.loop.time, epoch_s, self._rng, cluster.replicas, w_is_majority=cluster.w_is_majority
+        )
         self._outage = next((act.option for acts in scenario.clients for act in acts if act.f == "outage"), "")
         self._long = LongFault(scenario, self.workload, self._rng, world.loop.time) if self._outage == LONG else None
         self.began_s = self.healed_s = 0.0

@@ -17,6 +17,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final
 
+from kvclient.wire.stores import MAJORITY
 from kvclient.wire.values import NO_VERSION, parse_etag
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.model.record import KeyState
@@ -165,6 +166,7 @@ def make_config(cluster: Cluster) -> Config:
         replicas=cluster.replicas,
         q1=cluster.q1,
         q2=cluster.q2,
+        w=MAJORITY if cluster.w_is_majority else 1,
         durability=cluster.durability,
         mix=cluster.mix,
         gc_grace_s=cluster.gc_grace_s or StoreConfig.gc_grace_s,

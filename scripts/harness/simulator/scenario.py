@@ -62,6 +62,8 @@ class Cluster:
     """If there are any, the cluster starts from a backup with these keys of the history (`restored`)."""
     transfer_cuts: int = 0
     """How often a sender or a receiver loses power during a transfer (`transfer_check`)."""
+    w_is_majority: bool = False
+    """Whether the stores have `w = "majority"` instead of `w = 1` (`majority_stores`)."""
 
 
 @dataclass(frozen=True)

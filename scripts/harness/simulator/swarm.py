@@ -21,6 +21,7 @@ from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.faults import CLOCK_FAULTS, PERMANENT
 from scripts.harness.simulator.hash_tags import with_tags
 from scripts.harness.simulator.lock_check import QUEUE_TTL_MS
+from scripts.harness.simulator.majority_stores import with_majority
 from scripts.harness.simulator.restored import with_restore
 from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario
 from scripts.harness.simulator.store_settings import with_settings
@@ -153,11 +154,17 @@ class Bias:
     """Fraction of the scenarios with expiry in which a node misses renewals (`rare_states`)."""
     return_fraction: float = 0.0
     """Fraction of the scenarios in which a node returns to keys that it has missed (`rare_states`)."""
+    w_is_majority: tuple[bool, ...] = (False,)
+    """Whether the stores have `w = "majority"` instead of `w = 1`. The choices take turns, each for `BLOCK` seeds."""
 
 
+BLOCK: Final = 100
 NO_BIAS: Final = Bias()
 """No bias: everything is drawn, including whether the run has purges or disables anti-entropy."""
-ORDINARY: Final = Bias(
+BOTH_STORES: Final = Bias(w_is_majority=(False, True))
+"""Seeds 0 to 99 have stores with `w = 1`, seeds 100 to 199 have `w = "majority"`, and so on."""
+ORDINARY: Final = replace(
+    BOTH_STORES,
     aimed_fraction=0.35,
     budget_fraction=0.01,
     tagged_fraction=0.25,
@@ -171,6 +178,10 @@ ORDINARY: Final = Bias(
 
 def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     """Generate the scenario for `seed`, subject to `bias`."""
+    if any(bias.w_is_majority):
+        scenario = draw(seed, replace(bias, w_is_majority=NO_BIAS.w_is_majority))
+        is_majority = bias.w_is_majority[seed // BLOCK % len(bias.w_is_majority)]
+        return with_majority(random.Random(f"majority {seed}"), scenario) if is_majority else scenario
     if bias.renewal_fraction:
         scenario, rng = draw(seed, replace(bias, renewal_fraction=0.0)), random.Random(f"renewals {seed}")
         return rare_states.with_renewals(rng, scenario) if rng.random() < bias.renewal_fraction else scenario

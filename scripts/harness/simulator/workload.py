@@ -26,6 +26,7 @@ from kvnode.testing.checker.operation import Function, Operation, Value
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S
 from kvnode.testing.simulation.world import SimWorld
+from scripts.harness.majority_writes import Promised, in_majority_store
 from scripts.harness.simulator.aimed import AimedCheck
 from scripts.harness.simulator.backup_check import BackupWorkload
 from scripts.harness.simulator.budget_check import run_budgets
@@ -60,10 +61,11 @@ class RunContext:
 
     def __init__(self, world: SimWorld, oracle: Oracle, scenario: Scenario) -> None:
         self.world, self.oracle, self._value_bytes = world, oracle, scenario.value_bytes
+        self._cluster = scenario.cluster
         self.recorder = Recorder(lambda: round(world.loop.now_s * 1e9))
         self.last_writes = Recorder(lambda: round(world.loop.now_s * 1e9))
         """The writes made after the final reads. They appear in timelines but are not checked with the history."""
-        self.crdts = CrdtWorkload(world)
+        self.crdts = CrdtWorkload(world, scenario.cluster)
         self.transactions = TxnWorkload(world.loop.time)
         self.backups = BackupWorkload(self.transactions)
         self.watchers: list[Watcher] = []
@@ -114,10 +116,20 @@ class RunContext:
         if item is not None:
             self.oracle.check_read(self.row_key(key), item.version, is_strong=is_strong)
 
+    def promised(self, act: Action) -> Promised:
+        """Return how the history records the put or delete `act`."""
+        if act.strong:
+            return Promised("strong", None)
+        if self._cluster.w_is_majority:
+            return in_majority_store("eventual", _copies(act), self._cluster.replicas)
+        return Promised("eventual", _copies(act))
+
     def check_written(self, act: Action, key: str, item: kvclient.Item) -> None:
         """Check with the oracle that the write `act` was allowed to be acknowledged."""
-        if act.strong or act.copies >= 0 or not self._is_hinted(key, item.version):
-            self.check_acknowledged(key, item, 0 if act.strong else max(1, act.copies))
+        if self.promised(act).mode == "strong":
+            self.check_acknowledged(key, item, 0)
+        elif act.copies >= 0 or not self._is_hinted(key, item.version):
+            self.check_acknowledged(key, item, max(1, act.copies))
 
     def _is_hinted(self, key: str, version: Version) -> bool:
         """Return whether some disk holds an eventual write as a hint, which is enough for w="any" (R28)."""
@@ -348,7 +360,7 @@ class Worker:
     async def _delete_prefix(self, act: Action, key: str) -> None:
         """Make an eventual delete through `delete_prefix`, whose listing supplies the timestamp (R107)."""
         recorder = self._context.recorder
-        index = recorder.invoke(self._name, "delete", key, None, mode="eventual", copies=_copies(act))
+        index = recorder.invoke(self._name, "delete", key, None, **self._context.promised(act)._asdict())
         try:
             if await self._kv.delete_prefix(key, consistency="eventual", w=_w(act), timeout=act.timeout_ms / 1000):
                 recorder.ok(index)
@@ -500,10 +512,10 @@ class Worker:
             queue.leave(self._name, self._loop.time())
 
     async def _write(self, act: Action, key: str, value: str | None) -> None:
-        """Make an eventual write, or an eventual delete if `value` is None."""
+        """Make a put at the eventual level, or a delete if `value` is None."""
         f: Function = "delete" if value is None else "write"
         recorder = self._context.recorder
-        index = recorder.invoke(self._name, f, key, value, mode="eventual", copies=_copies(act))
+        index = recorder.invoke(self._name, f, key, value, **self._context.promised(act)._asdict())
         options: dict[str, Any] = {
             "consistency": "eventual",
             "w": _w(act),
@@ -516,7 +528,9 @@ class Worker:
         else:
             call = self._kv.put(key, self._context.padded(value), **options)
         seen = self._seen.get(key, NO_VERSION)
-        await self._record_outcome(index, key, call, lambda item: self._on_written(act, index, key, item, seen))
+        error = await self._record_outcome(index, key, call, lambda item: self._on_written(act, index, key, item, seen))
+        if isinstance(error, OutcomeUnknown) and error.operation_id:  # it was sent as a strong write
+            recorder.info(index, error.code)
 
     def _on_written(self, act: Action, index: int, key: str, item: kvclient.Item | None, seen: Version) -> None:
         if item is not None:
@@ -531,10 +545,8 @@ class Worker:
         recorder, consistency, is_read = self._context.recorder, _consistency(act), act.f == "get"
         values = {key: None if is_read else self._value() for key in act.keys}
         f: Function = "read" if is_read else "write"
-        w = None if is_read or act.strong else _copies(act)
-        indexes = {
-            key: recorder.invoke(self._name, f, key, values[key], mode=consistency, copies=w) for key in act.keys
-        }
+        mode, w = (consistency, None) if is_read else self._context.promised(act)
+        indexes = {key: recorder.invoke(self._name, f, key, values[key], mode=mode, copies=w) for key in act.keys}
         options: dict[str, Any] = {"consistency": consistency, "timeout": act.timeout_ms / 1000}
         responses: dict[str, Any]
         seen = dict(self._seen)

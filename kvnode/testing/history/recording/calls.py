@@ -293,7 +293,9 @@ def _write(
         entry.mode = "eventual"
         entry.copies = plan.w
     elif (entry.f == "create" or etag) and 1 < defaults.settings.w <= plan.checked_w:
-        entry.copies = defaults.settings.w  # of the strong writes, only conditions promise this to readers (R215)
+        entry.copies = defaults.settings.w  # a condition promises this to readers (R215)
+    elif defaults.settings.w_is_majority and plan.w > 1 and given.get("ttl") != "keep":
+        entry.copies = plan.w  # so does a put or delete that is strong because it waits for a majority (R243)
     return recorder.add(entry, name, given.get("operation_id"))
 
 

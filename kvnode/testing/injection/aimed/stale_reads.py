@@ -1,6 +1,6 @@
 """Decides whether a read may miss its key's last write, and what it then returns.
 
-With N = 3, a write that has reached W = 1 replica can be missed by a read of R = 1 or 2, because W + R <= N. The read
+With N = 3, a default write has reached W = 2 replicas, so a default read of R = 1 can miss it: W + R <= N. The read
 then finds the state before that write. But a client's reads never go back behind what it has written or read (R112).
 """
 

@@ -21,6 +21,7 @@ from scripts.harness.simulator.mutants import (
     budgets,
     calls,
     crdt,
+    default_writes,
     degraded,
     digests,
     durability,
@@ -296,6 +297,21 @@ SLOW_PEER: Final = Bias(outages=("slow links",))
 RETURNS: Final = Bias(outages=("cut off", "frozen"))
 FULL_STORES: Final = Bias(budget_fraction=1.0)
 EVICTING: Final = Bias(outages=("cut off", "slow links", "killed"), budgets=(100, 300))
+DEFAULT_WRITES: Final = replace(MIXED, shapes=((3, 3, 2, 2),), copies=(1,), w_is_majority=(True,))
+"""Default writes race with strong calls in a store with `w = "majority"`."""
+WRITES_TO_ALL: Final = replace(
+    DEFAULT_WRITES, key_kinds=("eventual",), copies=(1, 3), faults=(), limits=SLOW_COMMITS, horizon_ms=3000.0
+)
+"""Reads with R = 1 follow writes with W = 3 in such a store."""
+DEFAULT_CHANGES: Final = replace(
+    CRDTS,
+    shapes=((3, 3, 2, 2),),
+    faults=("partition", "one-way"),
+    fault_count=6,
+    is_steered=True,
+    w_is_majority=(True,),
+)
+"""Default changes of CRDTs in such a store, whose coordinators are often cut off."""
 
 MUTANTS: Final = (
     Mutant(durability.promise_cache_survives_restart, "R19", "two records with one ballot"),
@@ -690,6 +706,15 @@ MUTANTS: Final = (
         "a foreign key appears",
         60,
         replace(RESTORED, changes=2),
+    ),
+    Mutant(default_writes.default_write_is_sent_as_eventual, "R256", LOST, 30, DEFAULT_WRITES),
+    Mutant(default_writes.default_crdt_change_waits_for_one_replica, "R256", LOST, 60, DEFAULT_CHANGES),
+    Mutant(
+        default_writes.majority_write_is_acknowledged_before_it_is_shown,
+        "R243",
+        "a read with W + R > N is stale",
+        30,
+        WRITES_TO_ALL,
     ),
     Mutant(space.usage_ignores_overwrites, "R133", "a store's size drifts", 30, CONTENDED),
     Mutant(fairness.displaced_request_still_starts, "R135", FALSE_FAILURE, 20, OVERLOADED),

@@ -1,0 +1,34 @@
+"""Mutants that weaken the writes of a store with `w = "majority"` (R256, R243)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvclient import consistency
+from kvclient.options import Options, StoreSettings
+from kvnode.server.coordinator import admission
+from kvnode.server.coordinator.eventual import conversion
+from scripts.harness.simulator.patching import Patcher
+
+
+def default_write_is_sent_as_eventual(patch: Patcher) -> None:
+    """A client of release 0.12 does this, because it does not know the flag `w_is_majority`."""
+    patch.setattr(consistency, "_is_majority_write", lambda *arguments: False)
+
+
+def node_does_not_convert_a_majority_write(patch: Patcher) -> None:
+    """It shows only together with `default_write_is_sent_as_eventual`."""
+    patch.setattr(conversion, "_is_majority_write", lambda write: False)
+
+
+def majority_write_is_acknowledged_before_it_is_shown(patch: Patcher) -> None:
+    patch.setattr(admission, "_awaits_commits", lambda *arguments: False)
+
+
+def default_crdt_change_waits_for_one_replica(patch: Patcher) -> None:
+    sizes = consistency.quorum_sizes
+
+    def mutated(settings: StoreSettings, options: Options) -> consistency.QuorumSizes:
+        return sizes(settings if settings.type == "value" else replace(settings, w=1), options)
+
+    patch.setattr(consistency, "quorum_sizes", mutated)
