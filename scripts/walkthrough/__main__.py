@@ -151,7 +151,7 @@ async def import_and_kill(demo: Demo) -> None:
     await read_back(demo, "eventual")
     demo.prove(
         "import with a node killed",
-        "a strong write needs two of three nodes, so one failure blocks no client; default reads also see every record",
+        "a write needs two of three nodes, so one failure blocks no client; default reads also see every record",
         f"{len(demo.records):,} records in {took:.1f} s, {victim} killed during the import",
     )
 
@@ -244,7 +244,7 @@ async def stale_etag(demo: Demo, kv: Kv) -> None:
     demo.begin(
         "a stale ETag", "two writers read the same version; the slower one tries to overwrite the faster one's write"
     )
-    first = await kv.put("note", "first", consistency="strong")
+    first = await kv.put("note", "first")
     second = await kv.put("note", "second", etag=first.etag)
     lost = await expect_mismatch(kv.put("note", "third", etag=first.etag))
     expect(lost.current == second and lost.current is not None, "the error does not carry the current item")
@@ -276,7 +276,7 @@ async def catch_up(demo: Demo, kv: Kv) -> None:
     before, _ = await wait_for_convergence(demo)
     await demo.kvnode("kill", victim)
     for number in range(HEALED_KEYS):
-        await kv.put(f"healed/{number}", number, consistency="strong" if number % 2 else "eventual")
+        await kv.put(f"healed/{number}", number)
     await demo.kvnode("restart", victim)
     started = time.monotonic()
     delivered, found = await wait_for_convergence(demo)
@@ -306,58 +306,62 @@ async def wait_for_convergence(demo: Demo) -> tuple[int, int]:
     raise StepFailed(f"the replicas did not converge within {HEALED_WITHIN_S:g} s")
 
 
-async def lost_disk(demo: Demo, _kv: Kv) -> None:
-    """Delete a node's data directory and replace the node."""
+async def lost_disk(demo: Demo, kv: Kv) -> None:
+    """Delete a node's data directory just after some default writes, and replace the node."""
     victim = demo.config.nodes[1].id
     demo.begin(
         f"the disk of {victim} is lost",
-        "the node is killed and its data deleted; `kvnode replace` starts a new node and streams the data to it",
+        f"just after {HEALED_KEYS} default writes, the node is killed and its data deleted; `kvnode replace` starts"
+        "\n     a new node and streams the data to it",
     )
+    written = {f"safe/{number}": number for number in range(HEALED_KEYS)}
+    await kv.put_many(written, raise_errors=True)
     await demo.kvnode("kill", victim)
     shutil.rmtree(demo.directory / victim)
     started = time.monotonic()
     await demo.kvnode("replace", victim)
     took = time.monotonic() - started
     await wait_for_convergence(demo)
+    demo.records |= written
     count = await read_back(demo, "eventual")
     demo.prove(
         "a lost disk is replaced",
-        "a new node receives all data while the cluster keeps serving; it alone served a third of these reads",
+        "no acknowledged write is lost with one disk; the new node alone served a third of these reads",
         f"{count:,} of {len(demo.records):,} records present, {took:.1f} s after the command",
     )
 
 
 async def two_dead(demo: Demo) -> None:
-    """Kill two of three nodes, and check that eventual requests succeed while strong writes are rejected."""
+    """Kill two of three nodes, and check that a default write is rejected, while reads and `w=1` go on."""
     alive, *dead = (node.id for node in demo.config.nodes)
-    demo.begin(
-        f"two of three nodes down: {' and '.join(dead)}", "eventual requests succeed; strong requests are rejected"
-    )
+    demo.begin(f"two of three nodes down: {' and '.join(dead)}", "a default write needs a majority: two nodes")
     await asyncio.gather(*(demo.kvnode("kill", name) for name in dead))
     await wait_for_peers_down(demo)
     async with kvclient.connect(demo.addresses) as kv:
-        await kv.put("eventual", "written with one node", consistency="eventual")
-        item = await kv.get("eventual", consistency="eventual")
-        expect(item is not None and item.value == "written with one node", f"the eventual read returned {item!r}")
-        demo.prove(
-            "eventual requests with one node",
-            "eventual writes and reads need only one replica",
-            f"written to and read from {alive} alone",
-        )
-        demo.begin("a strong write with one node of three", "a strong write needs a quorum of two nodes")
         started = time.monotonic()
         try:
-            await kv.put("strong", 1, consistency="strong")
+            await kv.put("refused", 1)
         except KvError as error:
             took, refusal = time.monotonic() - started, error
         else:
-            raise StepFailed("a strong write was applied by one node of three")
-    expect(refusal.outcome == "not applied", f"the outcome is {refusal.outcome}, not 'not applied': {refusal}")
-    expect(took < REFUSED_WITHIN_S, f"the rejection took {took:.2f} s")
+            raise StepFailed("a default write was acknowledged by one node of three")
+        expect(refusal.outcome == "not applied", f"the outcome is {refusal.outcome}, not 'not applied': {refusal}")
+        expect(took < REFUSED_WITHIN_S, f"the rejection took {took:.2f} s")
+        demo.prove(
+            "a default write is rejected immediately",
+            "without a majority, a default write fails fast instead of risking its loss",
+            f"{type(refusal).__name__}, not applied, after {took * 1000:.0f} ms",
+        )
+
+        demo.begin("what one node of three can do", "default reads, and writes that ask for one copy with w=1")
+        count = await read_back(demo, "eventual")
+        await kv.put("one copy", "written with one node", w=1)
+        item = await kv.get("one copy")
+        expect(item is not None and item.value == "written with one node", f"the read returned {item!r}")
     demo.prove(
-        "a strong write is rejected immediately",
-        "without a majority, a strong write fails fast and is not applied",
-        f"{type(refusal).__name__}, not applied, after {took * 1000:.0f} ms",
+        "reads and w=1 with one node",
+        "a default read needs one replica; so does a write with w=1, which would be lost with that disk",
+        f"{count:,} records read from {alive} alone, and one key written to it",
     )
 
 
@@ -393,7 +397,7 @@ async def read_repair(demo: Demo) -> None:
 
     await demo.kvnode("kill", victim)
     async with kvclient.connect(found.address_texts) as kv:
-        await kv.put_many(new, w=2, raise_errors=True)
+        await kv.put_many(new, raise_errors=True)
     await demo.kvnode("restart", victim)
     await demo.kvnode("status", "--wait", "30")
     await show("before the read", old)
@@ -436,7 +440,7 @@ def run(demo: Demo) -> bool:
         demo.begin(
             "read repair",
             "the cluster restarts with --hold-repair; two countries get their official names while a node is down"
-            "\n     (W=2), and a client then reads one of them (R=3)",
+            "\n     (by default, W=2), and a client then reads one of them (R=3)",
         )
         with daemon.cluster(configuration.load(demo.directory / statefile.CONFIG_FILE), "--hold-repair"):
             asyncio.run(read_repair(demo))

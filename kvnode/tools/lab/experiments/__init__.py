@@ -15,7 +15,7 @@ PATTERNS = (
     ("CRDTs", "every write must count, even in a partition", "split-brain"),
     ("vector clocks", "your program can merge two versions", "split-brain"),
     ("primary-backup", "reads must be cheap and writes can wait", "primary-backup"),
-    ("quorums", "a write must survive a node failure", "quorums"),
+    ("quorums", "a read must see every finished write", "quorums"),
     ("sessions", "users must see their own changes", "read-after-write"),
     ("state machine", "a decision depends on the value", "state-machine"),
     ("transaction", "keys must change together", "transfer"),

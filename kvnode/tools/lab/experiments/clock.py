@@ -5,14 +5,15 @@ This module is the interactive experiment `kvnode lab clock`. The command prints
 
 import time
 
-from kvclient import Item, Kv
+from kvclient import Item, Kv, Store
 from kvclient.wire.values import version_timestamp_ms
+from kvnode.config import StoreConfig
 from kvnode.tools.lab.harness import Lab, Setup
 from kvnode.tools.lab.lww_store import Replica
 
 HOUR_S = 3600
 SLIGHTLY_S = 25
-SETUP = Setup(limits={"max_offset_ms": 60_000, "timeout_s": 90.0})
+SETUP = Setup(stores=[StoreConfig("one-copy", w=1)], limits={"max_offset_ms": 60_000, "timeout_s": 90.0})
 """Cluster settings for this experiment, which tolerate a large clock error.
 
 `max_offset_ms` is large because a node trusts its own clock only if its error is within half of that value. The request
@@ -42,10 +43,13 @@ async def run(lab: Lab) -> None:
     lab.narrate("For an hour, every write to this key at n1 or n2 will appear to succeed but have no effect.")
 
     lab.heading("The same writes on a real cluster")
-    ada = await lab.client("Ada", "n1")
-    bob = await lab.client("Bob", "n3")
+    lab.narrate("Only a store with a number for `w` orders its writes by timestamps, so we use one with `w = 1`.")
+    ada_client = await lab.client("Ada", "n1")
+    bob_client = await lab.client("Bob", "n3")
+    ada = ada_client.store("one-copy")
+    bob = bob_client.store("one-copy")
     async with lab.diagram("The clock of n3 is an hour ahead"):
-        await _set_ahead(lab, bob, HOUR_S)
+        await _set_ahead(lab, bob_client, HOUR_S)
         first = await bob.put("valve", "open", w=3)
         second = await ada.put("valve", "shut", w=3)
     _show(lab, _stamped(first), _stamped(second))
@@ -54,25 +58,27 @@ async def run(lab: Lab) -> None:
     lab.claim(is_outvoted and valve == "shut", f'n3 ignored its incorrect clock, and the valve is "{valve}".')
     lab.narrate("The nodes compare their clocks. A node whose clock is far off uses the majority's time instead.")
 
+    await _set_ahead(lab, bob_client, SLIGHTLY_S)
     await _slightly_ahead(lab, ada, bob)
+    await _by_default(lab, ada_client, bob_client)
 
     lab.heading("When to use which")
     lab.table(
         ("order by", "a wrong clock picks the winner", "use it for"),
         [
             ("plain timestamps", "between any two writes", "keys written by only one machine"),
-            ("hybrid clock (default)", "between nearly simultaneous writes", "data where either write may win"),
-            ("a majority (strong)", "never", "locks, permissions, money"),
+            ("hybrid clock (w = 1)", "between nearly simultaneous writes", "data where either write may win"),
+            ("a majority (default)", "never", "locks, permissions, money"),
         ],
     )
     lab.example(
-        'await kv.put("valve", "shut")  # overrides writes that the node holds or this client has just seen',
-        'await kv.put("valve", "shut", consistency="strong")  # overrides every earlier strong write',
+        'await kv.put("valve", "shut")  # overrides every earlier default write',
+        'await kv.store("one-copy").put("valve", "shut")  # w = 1: overrides what the node or this client has seen',
         '(await kv.status())["n3"]["clock_offset_ms"]  # clock offset of that node',
     )
 
 
-async def _slightly_ahead(lab: Lab, ada: Kv, bob: Kv) -> None:
+async def _slightly_ahead(lab: Lab, ada: Store, bob: Store) -> None:
     lab.heading("A clock error too small to detect")
     lab.narrate(f"""
         Clocks never agree exactly, so a node trusts its own clock within a quarter of a second. For this experiment we
@@ -81,12 +87,11 @@ async def _slightly_ahead(lab: Lab, ada: Kv, bob: Kv) -> None:
         partition.
     """)
     await lab.guess("Which value do the replicas hold?", "open", "shut", "they differ", answer="open")
-    await _set_ahead(lab, bob, SLIGHTLY_S)
     await lab.partition("n3")
     first = await bob.put("gate", "open")
     second = await ada.put("gate", "shut")
     await lab.heal()
-    await lab.converged("gate")
+    await lab.converged("gate", "one-copy")
     lab.claim(await lab.value(ada, "gate") == "open", "Neither write saw the other, so the fast clock won.")
     third = await ada.put("gate", "shut", w=3)
     _show(lab, *map(_stamped, (first, second, third)))
@@ -94,17 +99,25 @@ async def _slightly_ahead(lab: Lab, ada: Kv, bob: Kv) -> None:
     lab.narrate("""
         The toy store would have dropped that write too. But n1 had received Bob's write by then, and a node always
         assigns a timestamp above those it has seen, by incrementing a counter that follows the physical time. This is a
-        hybrid logical clock. A strong write goes further: it first contacts a majority, so it always learns of the
-        previous strong write and takes a higher version. We try that next, isolating n1 during Bob's write and n3
-        during Ada's.
+        hybrid logical clock.
     """)
+
+
+async def _by_default(lab: Lab, ada: Kv, bob: Kv) -> None:
+    lab.heading("The default needs no clock")
+    lab.narrate("""
+        In a store with the default, `w = "majority"`, a put is a strong write. It first contacts a majority, so it
+        always learns of the previous write and takes a higher version. n3's clock is still ahead. Bob opens the gate
+        while n1 is isolated, and Ada shuts it while n3 is isolated, so her node has again not received his write.
+    """)
+    await lab.guess("Which value wins this time?", "open", "shut", answer="shut")
     await lab.partition("n1")
-    await bob.put("safe", "open", consistency="strong")
+    await bob.put("gate", "open")
     await lab.partition("n3")
-    await lab.until(lambda: ada.put("safe", "shut", consistency="strong"), "n1 reaches n2 again")
+    await lab.until(lambda: ada.put("gate", "shut"), "n1 reaches n2 again")
     await lab.heal()
-    safe = await lab.value(bob, "safe", consistency="strong")
-    lab.claim(safe == "shut", f'The later strong write won despite the clock and the partitions: "{safe}".')
+    gate = await lab.value(bob, "gate", consistency="strong")
+    lab.claim(gate == "shut", f'The later write won despite the clock and the partitions: "{gate}".')
 
 
 async def _set_ahead(lab: Lab, bob: Kv, ahead_s: int) -> None:

@@ -23,7 +23,7 @@ async def run(lab: Lab) -> None:
     app = await lab.client("App")
     requests, _ = await load(lab, app, (app.get(f"user-{number}") for number in range(CALLS)))
     lab.claim(min(requests) > CALLS / 6, "Every node served a share of the reads.")
-    await app.put("star", "on tour", consistency="strong", w=3)
+    await app.put("star", "on tour", w=3)
     await lab.converged("star")
     await lab.guess(
         f"Now {CALLS} fans read one profile. Which nodes serve them?", "all three nodes", "one node", answer="one node"
@@ -43,8 +43,8 @@ async def run(lab: Lab) -> None:
     requests, _ = await load(lab, app, (app.get("star", max_age=60) for _ in range(CALLS)))
     lab.claim(1 <= sum(requests) <= 3, f"Of {CALLS} reads, {sum(requests)} reached the cluster.")
     lab.narrate("The cache is write-through: it includes the app's own writes. Other programs' writes appear late.")
-    await app.put("star", "on leave", consistency="strong")
-    await (await lab.client("Agent")).put("star", "retired", consistency="strong")
+    await app.put("star", "on leave")
+    await (await lab.client("Agent")).put("star", "retired")
     cached = await lab.value(app, "star", max_age=60)
     lab.claim(
         cached == "on leave", f'The app wrote "on leave" and another program wrote "retired". The app read "{cached}".'
@@ -63,7 +63,10 @@ async def run(lab: Lab) -> None:
         await asyncio.gather(*(app.incr("likes", 1) for _ in range(4)))
 
     lab.heading("Hot writes: counters and sharded counters")
-    lab.narrate("In a store of type `counter` a node adds locally, and the replicas merge their counts later.")
+    lab.narrate("""
+        In a store of type `counter`, a node adds to its own count, and the replicas merge their counts. The call waits
+        until a majority has stored the new count, but the nodes need not agree on an order.
+    """)
     counters = app.store("counters")
     requests, rounds = await load(lab, app, (counters.add("likes", 1) for _ in range(CALLS)))
     lab.claim(
@@ -86,7 +89,7 @@ async def run(lab: Lab) -> None:
         [
             ("max_age", "a popular page", "the value may be that much older"),
             ("a session", "readers who must see their own writes", "limited by the number of replicas"),
-            ("incr", "exact numbers: tickets, stock", "one primary, and it needs a majority"),
+            ("incr", "exact numbers: tickets, stock", "one primary, one round at a time"),
             ("a counter", "likes, views", "the sum may lag, and has no lower bound"),
             ("a sharded counter", "more writes than one node can serve", "a read needs every shard"),
         ],

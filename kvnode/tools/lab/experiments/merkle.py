@@ -8,12 +8,18 @@ import json
 import sys
 
 from kvclient.wire.status import DISK_FULL
+from kvnode.config import StoreConfig
 from kvnode.server import messages as m
 from kvnode.server.process.process import HOLD_REPAIR_VARIABLE
 from kvnode.tools.lab import merkle_cost
 from kvnode.tools.lab.harness import Lab, Setup
 
-SETUP = Setup(nodes=2, limits={"hint_bytes_max": 0, "link_silence_s": 600.0}, variables={HOLD_REPAIR_VARIABLE: "1"})
+SETUP = Setup(
+    nodes=2,
+    stores=[StoreConfig(replicas=2, w=1)],
+    limits={"hint_bytes_max": 0, "link_silence_s": 600.0},
+    variables={HOLD_REPAIR_VARIABLE: "1"},
+)
 MILLION = 1_000_000
 KEYS = 5_000
 MISSED = 5
@@ -63,9 +69,9 @@ async def repair(lab: Lab) -> None:
     """Make a running node miss some writes, and then run `kvnode repair` to bring it up to date."""
     lab.heading(f"The same comparison on two real nodes, with {KEYS:,} keys")
     lab.narrate(f"""
-        n1 and n2 hold the same keys. Then n2's disk is briefly full, and it misses {MISSED} writes: again one key in a
-        thousand. Normally n1 would store a hint for each missed write and deliver it later. We have disabled hints, as
-        if they had expired, and held background repair.
+        n1 and n2 hold the same keys, in a store with `w = 1`, so that n1 can write alone. Then n2's disk is briefly
+        full, and it misses {MISSED} writes: again one key in a thousand. Normally n1 would store a hint for each missed
+        write and deliver it later. We have disabled hints, as if they had expired, and held background repair.
     """)
     n1 = await lab.client("Ada", "n1")
     n2 = await lab.client("Bob", "n2")

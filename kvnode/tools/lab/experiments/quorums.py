@@ -14,7 +14,7 @@ from kvnode.tools.lab.harness import WAIT_TIMEOUT_S, Lab, Setup
 from kvnode.tools.lab.message_flow import CLIENT_REQUESTS
 
 LIMITS = {"heartbeat_s": 10.0, "link_silence_s": 600.0}  # links must outlast the partitions, also on a slow machine
-SETUP = Setup(5, [StoreConfig(f"copies-{n}", replicas=n) for n in (1, 3, 5)], LIMITS)
+SETUP = Setup(5, [StoreConfig(f"copies-{n}", replicas=n, w=1) for n in (1, 3, 5)], LIMITS)
 N_R_W = [(1, 1, 1), (3, 1, 1), (3, 1, 2), (3, 2, 1), (3, 2, 2), (3, 1, 3), (3, 3, 1), (5, 1, 1), (5, 3, 3)]
 SETTINGS: list[tuple[int, int, int, Any]] = [*((*each, "eventual") for each in N_R_W), (3, 2, 2, "strong")]
 KEYS = 20
@@ -30,6 +30,8 @@ async def run(lab: Lab) -> None:
     lab.narrate(f"""
         There are five nodes, and each key has N replicas, here on the first N nodes. A write goes to all replicas and
         waits for W of them. A read waits for R replicas and returns the newest value. R and W are called quorums.
+        These stores have a number for `w`, so they write as Amazon's Dynamo does. The last row is for comparison: its
+        write is strong, like a put in a store with the default, `w = "majority"`.
 
         For each setting, Ada writes {KEYS * REPEATS} times through n1, and after each write Bob reads through the last
         replica. A read is stale if it misses that write. Messages from n1 to n3 and n5 are delayed by 40 ms.
@@ -74,12 +76,13 @@ async def run(lab: Lab) -> None:
 
     lab.heading("When to use which")
     lab.narrate("""
-        Use R = W = 1 when any result is better than none, as in a feed. Use majorities when a completed write must be
-        visible and must survive a lost disk. Use `strong` when a decision depends on the value, as with stock or money;
-        it needs no more nodes than majorities do. Use N = 5 if two nodes may be down at once.
+        Keep the default, `w = "majority"`, when an acknowledged write must not be lost. It needs no more nodes than W=2
+        of 3 does, and a concurrent write cannot hide it. Use `w = 1` when any result is better than none, as in a feed.
+        Read from a majority when a completed write must be visible, and use `strong` when a decision depends on the
+        value, as with stock or money. Use N = 5 if two nodes may be down at once.
     """)
     lab.example(
-        'await kv.put("price", 12, w=2)  # on two disks when it returns',
+        'await kv.put("price", 12)  # by default, on a majority of the disks when it returns',
         'await kv.get("price", r=2)  # with N=3, sees that write once it has finished',
         'await kv.get("price", consistency="strong")  # and never goes back in time',
     )
@@ -99,8 +102,8 @@ async def back_in_time(lab: Lab) -> None:
     lab.heading("R + W > N is not enough")
     lab.narrate("""
         A common claim is that R + W > N gives strong consistency, meaning that the replicas behave like a single copy
-        (linearizability). Consider N=5, R=3, W=3. Ada changes a price from 10 to 12, and her write is delayed on its
-        way to three of the replicas.
+        (linearizability). Consider Dynamo's quorums with N=5, R=3, W=3. Ada changes a price from 10 to 12, and her
+        write is delayed on its way to three of the replicas.
     """)
     await lab.guess("Meanwhile Bob reads 12. Can Bob's next read return 10?", "yes", "no", answer="yes")
     places = ("Ada", "n1"), ("Bob", "n2"), ("Bob", "n5"), ("lab", "n1"), ("lab", "n2")

@@ -26,9 +26,9 @@ async def run(lab: Lab) -> None:
         name = await lab.value(page, "name")
     lab.claim(name == "Byron", f"The page shows {name}. Ada will think that her change is lost.")
     lab.narrate("""
-        A default write returns when one replica has it, and a default read queries one replica, which may be a
-        different one. Read replicas and caches have the same problem. The cheapest fix is to skip the read, because
-        `put` returns the item that it wrote.
+        The change is safe, because a default write returns only when a majority of the replicas has it. But a default
+        read queries one replica, which may be outside that majority. Read replicas and caches have the same problem.
+        The cheapest fix is to skip the read, because `put` returns the item that it wrote.
     """)
     lab.claim(saved.value == "Lovelace", f"The returned item contains {saved.value}, with no extra request.")
     await _sessions(lab, form, page)
@@ -39,7 +39,7 @@ async def run(lab: Lab) -> None:
         [
             ("the returned item", "this write", "no node", "the response to the same request"),
             ("a session", "your own writes", "one replica; more if it lags", "profiles, carts, drafts"),
-            ("a strong read", "all strong writes", "a majority", "passwords, stock, locks"),
+            ("a strong read", "all default writes", "a majority", "passwords, stock, locks"),
         ],
     )
     lab.example(
@@ -54,8 +54,8 @@ async def _sessions(lab: Lab, form: Kv, page: Kv) -> None:
     lab.narrate("""
         A later page does have to read. A session tracks the versions that it has written or read. Its token, a short
         string that fits in a cookie, carries them to any server. A node with an older version must query the other
-        replicas. Session writes are strong, so they need a majority. We let n3 catch up and then cut only its link to
-        n1, so it misses n1's writes but can still query n2. Ada changes her name again, to "King".
+        replicas. We let n3 catch up and then cut only its link to n1, so it misses n1's writes but can still query n2.
+        Ada changes her name again, to "King".
     """)
     await lab.heal()
     await lab.converged("name")
@@ -92,7 +92,7 @@ async def _sessions(lab: Lab, form: Kv, page: Kv) -> None:
         Bob, Bob could not have read London. That is causal consistency; use it when a message or a job results from a
         write.
 
-        A strong read guarantees more: it sees every strong write that completed before the read started, from any
-        client. This is called linearizability, and etcd and Spanner also provide it. The cost is that a majority must
-        respond. While n3 was isolated, a strong read there would have failed instead of returning London.
+        A strong read guarantees more: it sees every default or strong write that completed before the read started,
+        from any client. This is called linearizability, and etcd and Spanner also provide it. The cost is that a
+        majority must respond. While n3 was isolated, a strong read there would have failed instead of returning London.
     """)

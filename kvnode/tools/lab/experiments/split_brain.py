@@ -6,29 +6,41 @@ This module is the interactive experiment `kvnode lab split-brain`. The command 
 import asyncio
 
 from kvclient import Kv, KvError
-from kvnode.tools.lab.harness import Lab
+from kvnode.config import StoreConfig
+from kvnode.tools.lab.harness import Lab, Setup
+
+SETUP = Setup(
+    stores=[
+        StoreConfig("one-copy", w=1),
+        StoreConfig("counters", type="counter", w=1),
+        StoreConfig("sets", type="set", w=1),
+        StoreConfig("siblings", type="siblings", w=1),
+    ]
+)
 
 
 async def run(lab: Lab) -> None:
-    """Write on both sides of a partition, using eventual writes, strong writes and CRDTs."""
+    """Write on both sides of a partition, in a store with `w = 1`, in a default store, and in CRDTs."""
     lab.narrate("""
-        Three nodes, n1, n2 and n3, each hold a replica of a shopping cart. By default, any of them accepts a write and
-        forwards it to the others, which is called multi-master replication. We isolate n3. Ada adds tea to the empty
-        cart through n1. A moment later, Bob adds jam through n3. Each side acts as if it were the whole cluster: a
-        split brain.
+        Three nodes, n1, n2 and n3, each hold a replica of a shopping cart. The cart's store has `w = 1`, which is not
+        the default: any replica acknowledges a write alone and forwards it to the others. This is called multi-master
+        replication. We isolate n3. Ada adds tea to the empty cart through n1. A moment later, Bob adds jam through n3.
+        Each side acts as if it were the whole cluster: a split brain.
     """)
     ada = await lab.client("Ada", "n1")
     bob = await lab.client("Bob", "n3")
+    ada_carts = ada.store("one-copy")
+    bob_carts = bob.store("one-copy")
     await lab.guess("What is in the cart after the partition heals?", "tea", "jam", "both", answer="jam")
     async with lab.diagram("Both writes are acknowledged"):
         await lab.partition("n3")
-        await ada.put("cart", ["tea"], w=2)
+        await ada_carts.put("cart", ["tea"], w=2)
         await asyncio.sleep(0.05)  # timestamps have millisecond resolution
-        await bob.put("cart", ["jam"])
-    during = [await lab.value(kv, "cart") for kv in (ada, bob)]
+        await bob_carts.put("cart", ["jam"])
+    during = [await lab.value(carts, "cart") for carts in (ada_carts, bob_carts)]
     await lab.heal()
-    await lab.converged("cart")
-    after = [await lab.value(kv, "cart") for kv in (ada, bob)]
+    await lab.converged("cart", "one-copy")
+    after = [await lab.value(carts, "cart") for carts in (ada_carts, bob_carts)]
     lab.table(
         ("", "Ada reads", "Bob reads"), [("during the partition", *map(str, during)), ("afterwards", *map(str, after))]
     )
@@ -53,34 +65,37 @@ async def run(lab: Lab) -> None:
     lab.table(
         ("write", "during a partition", "afterwards", "use it for"),
         [
-            ("multi-master", "both sides write", "one write is lost", "caches, a sensor's last reading"),
-            ("strong", "only a majority writes", "nothing to resolve", "seats, user names, money"),
-            ("counter, set", "both sides write", "merged for you", "likes, views, tags"),
-            ("siblings", "both sides write", "your function merges", "carts, shared notes"),
+            ("the default", "only a majority writes", "nothing to resolve", "orders, user names, money"),
+            ("w = 1", "both sides write", "one write is lost", "caches, a sensor's last reading"),
+            ("counter, set, w = 1", "both sides write", "merged for you", "likes, views, tags"),
+            ("siblings, w = 1", "both sides write", "your function merges", "carts, shared notes"),
         ],
     )
     lab.example(
-        'await kv.put("seat", "Ada", create=True)  # strong: only one can succeed',
-        'await kv.store("sets").add("cart", "tea")  # works on either side of a partition',
+        'await kv.put("cart", ["tea"])  # stored on a majority, or an error',
+        'await kv.store("sets").add("cart", "tea", w=1)  # works on either side of a partition',
         'await kv.store("siblings", merge=" and ".join).get("note")  # you define how values merge',
     )
 
 
 async def _one_side_writes(lab: Lab, ada: Kv, bob: Kv) -> None:
-    lab.heading("Prevent the conflict: a strong write")
+    lab.heading("Prevent the conflict: the default")
     lab.narrate("""
-        We isolate n3 again, and both clients try to book the last seat. `create=True` means "only if the key does not
-        exist". Such a write is strong: the coordinator reads the state of a majority (prepare) and then has a majority
-        store the new value (accept).
+        We isolate n3 again, and repeat both writes in a store with the default, `w = "majority"`. A put there is a
+        strong write: the node reads the state of a majority (prepare) and then has a majority store the new value
+        (accept).
     """)
-    await lab.guess("Bob tries first. Who gets the seat?", "Ada", "Bob", "both", "neither", answer="Ada")
-    async with lab.diagram("Strong writes on both sides of the partition"):
+    await lab.guess("What is in the cart after this partition heals?", "tea", "jam", "both", answer="tea")
+    async with lab.diagram("Default writes on both sides of the partition"):
         await lab.partition("n3")
-        refused = await lab.attempt(bob.put("seat", "Bob", create=True, timeout=0.8))
-        await ada.put("seat", "Ada", create=True)
+        await ada.put("cart", ["tea"])
+        refused = await lab.attempt(bob.put("cart", ["jam"], timeout=0.8))
     await lab.heal()
-    owner = await lab.value(bob, "seat", consistency="strong")
-    lab.claim(isinstance(refused, KvError) and owner == "Ada", f"Bob got an error, and {owner} has the seat.")
+    cart = await lab.value(bob, "cart", consistency="strong")
+    lab.claim(
+        isinstance(refused, KvError) and cart == ["tea"],
+        "Bob got an error, and the tea is in the cart. No acknowledged write is lost.",
+    )
     lab.narrate("At most one side of a partition has a majority. The cost is that the other side cannot write.")
 
 
@@ -90,7 +105,8 @@ async def _both_sides_count(lab: Lab, ada: Kv, bob: Kv) -> None:
         Some stores record the operations applied at each node, so replicas can be merged without losing any. Such
         values are called CRDTs. A counter sums the increments, and a set keeps the elements added on either side. A
         sibling store detects that neither write had seen the other, as vector clocks do, and keeps both values for your
-        program to merge. We isolate n3 once more.
+        program to merge. By default their writes also wait for a majority, so we give these stores `w = 1`, with which
+        both sides can write. We isolate n3 once more.
     """)
     await lab.partition("n3")
     for kv, likes, thing in ((ada, 2, "tea"), (bob, 3, "jam")):
@@ -121,4 +137,7 @@ async def _both_sides_count(lab: Lab, ada: Kv, bob: Kv) -> None:
     await lab.converged("cart", "sets")
     cart = await lab.value(ada.store("sets"), "cart")
     lab.claim(cart == ["tea"], "The tea stays: in an observed-remove set, a remove affects only the adds it has seen.")
-    lab.narrate("The cost is that neither side can enforce a limit: with a counter, both would sell the last seat.")
+    lab.narrate("""
+        The cost is that neither side can enforce a limit: with a counter, both would sell the last seat. And until the
+        partition heals, Bob's writes are on one disk only, and would be lost with it.
+    """)

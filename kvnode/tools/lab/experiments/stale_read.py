@@ -12,7 +12,7 @@ async def run(lab: Lab) -> None:
     lab.narrate("""
         Three nodes, n1, n2 and n3, each hold a replica of a price, which is 10. Ada's program connects to n1, and Bob's
         to n3. We isolate n3 from the other two nodes, which is called a network partition. Ada then raises the price to
-        12 and waits until two of the three replicas have it. Only then does Bob read.
+        12. A default write returns once a majority, two of the three replicas, has it. Only then does Bob read.
     """)
     ada = await lab.client("Ada", "n1")
     bob = await lab.client("Bob", "n3")
@@ -23,20 +23,20 @@ async def run(lab: Lab) -> None:
 
     async with lab.diagram("A default read"):
         await lab.partition("n3")
-        await ada.put("price", 12, w=2)
+        await ada.put("price", 12)
         price = await lab.value(bob, "price")
     lab.claim(price == 10, f"Bob read {price} after Ada's write of 12 had succeeded.")
     lab.narrate("""
-        This is a stale read. By default, a node responds from its own replica without contacting the others. That is
-        fast, and it works as long as one replica is reachable, but n3 cannot know which writes it has missed. It will
-        catch up after the partition heals, which is called eventual consistency.
+        This is a stale read. Ada's write is safe on two disks, but a node answers a default read from its own replica
+        without contacting the others. That is fast, and it works as long as one replica is reachable, but n3 cannot
+        know which writes it has missed. It will catch up after the partition heals, which is called eventual
+        consistency.
     """)
 
     lab.heading("A strong read")
     lab.narrate("""
         With `consistency="strong"`, a node needs replies from a majority: two of the three replicas. Any two majorities
-        have a node in common, so the read sees every write that a majority has stored. (A default write waits for only
-        one replica, so even a strong read may miss it. That is why Ada waited for two.)
+        have a node in common, so the read sees every write that a majority has stored, and thus every default write.
     """)
     await lab.guess(
         "The network is still partitioned. What does Bob get now?", "12", "10", "an error", answer="an error"
@@ -46,10 +46,9 @@ async def run(lab: Lab) -> None:
         refused = await lab.attempt(bob.get("price", consistency="strong", timeout=1))
     lab.claim(price == 12 and isinstance(refused, KvError), f"Ada read {price}. Bob got {type(refused).__name__}.")
     lab.narrate("""
-        Ada's node compared digests (short summaries of the key's state) with n2. It then had a majority commit the new
-        price in two steps, prepare and accept, so that no later strong read can return 10. Bob's node received no
-        replies. (Five seconds into a partition, nodes stop sending across it and reject requests immediately. The
-        client then retries once.)
+        Ada's node compared digests (short summaries of the key's state) with n2. They were equal, so a majority has the
+        new price, and no later strong read can return 10. Bob's node received no replies. (Five seconds into a
+        partition, nodes stop sending across it and reject requests immediately. The client then retries once.)
 
         An isolated node can either return a value that may be stale or return an error. No store has a third option;
         this is the CAP theorem. (Bob is pinned to n3 here. A normal client would fail over to the other nodes.)
