@@ -111,7 +111,8 @@ async def _load(world: SimWorld, kv: Kv, case: Case, seconds: float) -> dict[str
 
 def simulate(case: Case, seconds: float, seed: int) -> dict[str, float]:
     """Run one case on a new cluster, and return the figures of the calls that began during the fault."""
-    stores = {"default": StoreConfig(), "counters": StoreConfig(type="counter")}
+    # The stand-ins and the busy nodes are mechanisms of the eventual write, which needs a number for `w`.
+    stores = {"default": StoreConfig(w=1), "counters": StoreConfig(type="counter", w=1)}
     world = SimWorld(seed, replace(local(3), stores=stores), fifo=True)
     world.loop.step_s, world.network.socket_bytes = STEP_S, SOCKET_BYTES  # the seed would otherwise choose them
     figures: dict[str, float] = {}

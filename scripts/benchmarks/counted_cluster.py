@@ -24,7 +24,7 @@ from unittest.mock import patch
 import kvclient
 from kvclient import runtime
 from kvclient.options import Consistency
-from kvnode.config import local
+from kvnode.config import StoreConfig, local
 from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.worker import Worker
 from kvnode.testing.simulation.clocks import SimClock, SimTimers
@@ -37,9 +37,19 @@ from scripts.benchmarks import callgrind
 
 COMPONENTS = ("client", "coordinator", "replica", "log", "timers")
 CLIENT, COORDINATOR, REPLICA, LOG, TIMERS = range(len(COMPONENTS))
-WORKLOADS = ("strong-put", "strong-get", "quorum-put", "quorum-get", "default-put", "default-get", "new-put", "idle")
+WORKLOADS = (
+    "strong-put", "strong-get", "quorum-put", "quorum-get", "eventual-put", "default-put", "default-get", "new-put",
+    "idle",
+)  # fmt: skip
 IDLE_S = 4
-_STORES: dict[str, Consistency] = {"strong": "strong", "quorum": "quorum", "default": "eventual"}
+_STORES: dict[str, Consistency] = {
+    "strong": "strong",
+    "quorum": "quorum",
+    "eventual": "eventual",
+    "default": "eventual",
+}
+_DYNAMO_STORES = {name: StoreConfig(name, w=1) for name in ("quorum", "eventual")}
+"""Without a number for `w`, the puts of these stores would be strong."""
 _KEYS, _VALUE = 256, b"v" * 100
 _LATENCY_S, _SYNC_S, _STEP_S = 0.0003, 0.0005, 1e-9
 _SIMULATED = {
@@ -172,7 +182,8 @@ class Driver:
 
 def main(folder: Path, only: str, runs: list[tuple[str, int]]) -> None:
     """Write one profile for each workload and number of requests in flight."""
-    config = replace(local(3), partitions=16)
+    config = local(3)
+    config = replace(config, partitions=16, stores={**config.stores, **_DYNAMO_STORES})
     world = SimWorld(1, config, fifo=True)
     world.loop.step_s = _STEP_S
     world.network.latency_s, world.network.jitter_s, world.network.socket_bytes = _LATENCY_S, 0.0, 1 << 20

@@ -2,7 +2,7 @@
 
 Strong and eventual saves and gets run with 64 requests in flight over three interfaces: HTTP with 64 keep-alive
 connections, gRPC, and kvclient directly. The baselines are a bare Starlette application and a grpc.aio server that echo
-the request (`echo_server.py`).
+the request (`echo_server.py`). The store has `w = 1`, because an eventual save is otherwise a strong write too.
 
 This process generates the same load for an API and its echo server, but behind the API three nodes compete for the same
 cores. Two ratios are therefore reported. The throughput ratio shows what this machine achieves with everything running
@@ -30,6 +30,7 @@ import psutil  # type: ignore[import-untyped]
 import uvloop
 
 import kvclient
+from kvnode.config import StoreConfig
 from kvnode.dapr.protos import common_pb2, runtime_pb2
 from kvnode.local import plan, statefile
 from scripts.benchmarks import echo_server
@@ -280,7 +281,7 @@ def _is_taken(port: int) -> bool:
 async def measure(arguments: argparse.Namespace) -> dict[tuple[str, str], Result]:
     """Return the median result for each pair of workload and interface."""
     found: dict[tuple[str, str], list[Result]] = {}
-    with echoes() as ports, running(with_gateway=True) as cluster:
+    with echoes() as ports, running(3, StoreConfig(STORE, w=1), with_gateway=True) as cluster:
         child, settings = statefile.running(cluster.directory).gateway, cluster.config.gateway
         assert child is not None
         interfaces = Interfaces(arguments, settings.http_port, settings.grpc_port, psutil.Process(child.pid))

@@ -112,7 +112,7 @@ def kvnode_requests(kv: kvclient.Kv) -> dict[str, Callable[[str], Awaitable[obje
         "strong put": lambda key: kv.put(f"s{key}", VALUE, consistency="strong"),
         "strong get": lambda key: kv.get(f"s{key}", consistency="strong"),
         "session get": lambda key: session.get(f"s{key}"),
-        "eventual put": lambda key: kv.put(f"e{key}", VALUE),
+        "eventual put": lambda key: kv.put(f"e{key}", VALUE, w=1),
         "eventual get": lambda key: kv.get(f"e{key}"),
         "add": lambda key: kv.add(f"a{key}", 1),
         COUNTER_ADD: lambda key: counters.add(key, 1),

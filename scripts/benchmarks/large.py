@@ -364,13 +364,13 @@ class Run:
         )
 
     async def measure_requests(self, cluster: Cluster) -> None:
-        """Measure gets and puts. The default puts come last, because a strong get after one is a write (R20)."""
+        """Measure gets and puts. Those with w=1 come last, because a strong get after one is a write (R20)."""
         kv, put = cluster.kv, partial(cluster.kv.put, value=self._value)
         calls: dict[str, Callable[[str], Awaitable[object]]] = {
             "Strong gets": partial(kv.get, consistency="strong"),
             "Default gets": kv.get,
             "Strong puts": partial(put, consistency="strong"),
-            "Default puts": put,
+            "Puts with w=1": partial(put, w=1),
         }
         for title, call in calls.items():
             result = await self._closed_loop(cluster, lambda rng, key: call(self._random_key()))  # noqa: B023

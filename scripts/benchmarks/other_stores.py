@@ -430,7 +430,7 @@ _NATS = {
 
 PEERS: Mapping[str, Peer] = {
     "kvnode-default": Peer(
-        "kvnode, default", "synced on 1 of 3", "one replica's value", partial(kvnode, consistency="eventual")
+        "kvnode, default", "synced on 2 of 3", "one replica's value", partial(kvnode, consistency="eventual")
     ),
     "kvnode-quorum": Peer(
         "kvnode, quorum", "synced on 2 of 3", "the newer of two replicas", partial(kvnode, consistency="quorum")

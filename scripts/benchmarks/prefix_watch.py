@@ -3,7 +3,8 @@
 It measures two things:
 
 - The delay from the acknowledgement of a write to its event in another client, alternating with strong reads by that
-  client for comparison. An event that arrives before the acknowledgement counts as no delay.
+  client for comparison. An event that arrives before the acknowledgement counts as no delay. The store has
+  `w = 1`, so that strong and eventual writes can be compared.
 - The rate of strong puts with and without 100 watches whose prefixes match none of the keys, in alternating order.
 """
 
@@ -19,6 +20,7 @@ from typing import Any, Final
 import uvloop
 
 import kvclient
+from kvnode.config import StoreConfig
 from scripts.benchmarks.cluster import BenchCluster, running
 from scripts.benchmarks.command import LOAD, Report, options
 from scripts.benchmarks.common import progress, quantile_ms
@@ -97,6 +99,6 @@ def rows(stats: Stats) -> list[tuple[str, str]]:
 
 def run(arguments: argparse.Namespace) -> Report:
     """Run the benchmark."""
-    with running(arguments.nodes) as cluster:
+    with running(arguments.nodes, StoreConfig(replicas=min(3, arguments.nodes), w=1)) as cluster:
         stats = uvloop.run(measure(arguments, cluster))
     return Report(stats, ("measure", "value"), rows(stats))

@@ -49,7 +49,9 @@ STRONG_PER_S = 400
 EVENTUAL_PER_S = 400
 WRITES_PER_S = 2500
 WARM_S = 5.0
-WATCHED = StoreConfig("watched", replicas=2)
+WATCHED = StoreConfig("watched", replicas=2, w=1)
+MEASURED = StoreConfig("default", w=1)
+"""With a number for `w`, a put at the level "eventual" is an eventual write, whose size the measures assume."""
 IDLE_S = 30.0
 ENTRY_OVERHEAD_BYTES = 62
 """Size of an overlay entry without its value: flags, version, timestamps and tag."""
@@ -243,13 +245,13 @@ async def measure(arguments: argparse.Namespace) -> dict[str, Stats]:
     scale, size = arguments.scale, arguments.value_bytes
     found: dict[str, Stats] = {}
     if "return" in arguments.measures:
-        with running(3, WATCHED) as cluster:
+        with running(3, MEASURED, WATCHED) as cluster:
             found["return"] = await measure_return(int(100_000 * scale), 60 * scale, cluster, size)
     if "stale" in arguments.measures:
-        with running(3, WATCHED, limits=configuration.Limits(hint_bytes_max=0)) as cluster:
+        with running(3, MEASURED, WATCHED, limits=configuration.Limits(hint_bytes_max=0)) as cluster:
             found["stale"] = await measure_stale(int(200_000 * scale), cluster, size)
     if "idle" in arguments.measures:
-        with running(3, WATCHED) as cluster:
+        with running(3, MEASURED, WATCHED) as cluster:
             found["idle"] = await measure_idle(int(1_000_000 * scale), cluster, size)
     if "difference" in arguments.measures:
         keys = int(1_000_000 * scale)

@@ -71,7 +71,7 @@ async def rates(addresses: list[str], nodes: list[psutil.Process], seconds: floa
             "strong put": lambda rng, key: kv.put(key, VALUE),
             "strong get": lambda rng, key: kv.get(key),
             "strong put of a new key": lambda rng, key: kv.put(f"new{key}-{next(numbers)}", VALUE),
-            "put with w=2": lambda rng, key: kv.put(f"w{key}", VALUE, consistency="eventual", w=2),
+            "put with w=1": lambda rng, key: kv.put(f"w{key}", VALUE, consistency="eventual", w=1),
         }
         for name, operation in workloads.items():
             done = await load.closed_loop([operation] * WORKERS, seconds, keys=WARM_KEYS, meter=cpu_s)

@@ -11,11 +11,11 @@ Nodes always connect to each other over TLS. With --tls, a second cluster is pat
 (`no_tls/`), and each workload alternates between the two clusters.
 
 Workloads (default: all; select with --workloads):
-  strong-put     strong put
+  strong-put     strong put, which is what a default put runs
   new-key-put    strong put of a key that has never been written
   ttl-put        strong put with a TTL
   strong-get     strong get
-  eventual-put   eventual put
+  eventual-put   eventual put, with w=1
   eventual-get   eventual get
   first-write    conditional put, using the ETag of the previous put
   one-trip-put   eventual put with exactly_once=False
@@ -134,8 +134,8 @@ class Bench:
             "hot-add": lambda rng, key: kv.add("count", 1),
             # Use separate keys: the first strong read after an eventual write folds the overlay, which is itself a
             # write.
-            "eventual-put": lambda rng, key: kv.put(f"ev{key[3:]}", value, consistency="eventual"),
-            "one-trip-put": lambda rng, key: kv.put(f"ev{key[3:]}", value, consistency="eventual", exactly_once=False),
+            "eventual-put": lambda rng, key: kv.put(f"ev{key[3:]}", value, w=1),
+            "one-trip-put": lambda rng, key: kv.put(f"ev{key[3:]}", value, w=1, exactly_once=False),
             "strong-get": lambda rng, key: kv.get(key, consistency="strong"),
             "eventual-get": lambda rng, key: kv.get(key, consistency="eventual"),
             "mixed": lambda rng, key: (
@@ -161,7 +161,7 @@ class Bench:
         """Write those of the first `keys` keys that do not exist yet. For conditional puts, remember the ETags."""
 
         async def put(key: str) -> None:
-            item = await self.kv.put(key, self.value, consistency="eventual" if prefix == "ev" else "strong")
+            item = await self.kv.put(key, self.value, w=1 if prefix == "ev" else None)
             if prefix == "cas":
                 self._etags[key] = item.etag
 

@@ -15,7 +15,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Strong operations are failing on {{ or $labels.instance \"every node\" }}"
+          summary: "Default writes and strong operations are failing on {{ or $labels.instance \"every node\" }}"
           description: Restart the nodes that `kvnode status` reports as down, with their existing data directories.
           runbook: docs/how-to/monitor.md#kvnodenoquorum
       - alert: KvnodeDegraded
