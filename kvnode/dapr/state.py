@@ -8,8 +8,9 @@ Writes follow Dapr's reference semantics:
 | none | first-write | create: ETAG_MISMATCH if the key exists and has not expired |
 | given | any | compare-and-set: ETAG_MISMATCH if the key has another ETag or does not exist |
 
-Conditional operations, transactions and integer adds (R72) are always strong, regardless of `consistency`. An option
-that neither the request nor the `DaprStore` specifies comes from the cluster's configuration.
+Conditional operations, transactions and integer adds (R72) are always strong, regardless of `consistency`. So are
+saves and deletes that say `eventual`, unless the store has a number for `w` (R256). An option that neither the request
+nor the `DaprStore` specifies comes from the cluster's configuration.
 
 A bulk call is not atomic: its items are written independently, but a malformed item fails the call before anything is
 written. Writes to the same key within one call are applied in order.

@@ -417,11 +417,12 @@ def test_status_distinguishes_serving_paused_and_dead_nodes(cluster: Any) -> Non
     assert cluster.kvnode("status").returncode == 0
 
 
-def test_a_strong_write_without_a_majority_exits_with_code_4(cluster: Any) -> None:
+def test_a_write_without_a_majority_exits_with_code_4(cluster: Any) -> None:
     cluster.kvnode("kill", "n2")
     cluster.kvnode("kill", "n3")
     error_line(cluster.kvnode("put", "k", "1", "--consistency", "strong"), 4)
-    assert cluster.kvnode("put", "k", "1", "--consistency", "eventual").returncode == 0
+    assert "w = 1" in error_line(cluster.kvnode("put", "k", "1"), 4)
+    assert cluster.kvnode("put", "k", "1", "-w", "1").returncode == 0
     assert cluster.kvnode("get", "k", "--consistency", "eventual").stdout == "1\n"
     done = cluster.kvnode("export")  # R65: without a quorum the export cannot be known to be complete
     assert done.returncode == 4

@@ -155,10 +155,12 @@ def must(line: str, code: int = 0) -> str:
 
 def test_a_file_that_replaces_the_options_of_up_says_what_changes(shop: Path) -> None:
     plan.DEFAULT_CONFIG.write_text(plan.on_free_ports(plan.default(2)).to_toml())
-    assert max(map(len, must("up -d --no-gateway -w 2 --store extra").splitlines())) <= 80
+    lines = must("up -d --no-gateway -w 2 --store extra").splitlines()
+    [advice] = [line for line in lines if len(line) > 80]  # a message is wrapped only on a terminal
+    assert "can lose an acknowledged write" in advice
     assert "not in effect" not in must("restart n1")  # an option is not an edit
     assert must("reload").splitlines()[1:] == [
-        "[stores.default] w: 2 -> 1, also in 5 other stores",
+        '[stores.default] w: 2 -> "majority", also in 5 other stores',
         "[stores.extra] is removed",
     ]
     must("down")

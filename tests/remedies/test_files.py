@@ -147,7 +147,7 @@ def test_a_full_store_takes_writes_again(site, remedy):
 
 @pytest.mark.remedy("start the nodes that are down")
 def test_a_store_evicts_again_with_a_quorum(site):
-    site.up(cache(500_000))
+    site.up(cache(500_000) + "\nw = 1")  # a default write would fail, and could not overfill the store
     site.stop("n2", "n3")
     fill(site, 80)
     site.reports()

@@ -206,7 +206,7 @@ def test_obstacles_to_a_start_and_a_connection_are_removed(project, tmp_path):
         project.up()
     project.edit(cluster_name=name)
 
-    older_release = patch.multiple(data_dir, _LOGGED_FORMATS={}, _CLOSED_FORMATS={1: 1})
+    older_release = patch.object(data_dir, "FORMAT", data_dir.FORMAT - 1)
     with older_release, pytest.raises(data_dir.StorageError, match="this version reads up to"):
         data_dir.read_identity(project.data / "n1")
     project.up()

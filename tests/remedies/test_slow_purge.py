@@ -7,7 +7,8 @@ import json
 import pytest
 
 pytestmark = pytest.mark.slow
-STORE = "[stores.default]\nreplicas = 1\n"
+STORE = "[stores.default]\nreplicas = 1\nw = 1\n"
+"""Strong writes would compete with the purge for the few registers of these tests, whatever the remedy."""
 NOTICE = "writers wait for the purge"
 
 

@@ -16,6 +16,7 @@ STATUS_MODULES = (
     "admin/file_differences.py",
     "admin/locations.py",
     "admin/pending_edits.py",
+    "admin/store_summary.py",
     "admin/survival.py",
     "cli/status.py",
 )

@@ -348,8 +348,7 @@ class Api:
     def _outbound(self) -> HttpResponse:
         """Handle Dapr's health check `healthz/outbound`, which succeeds even if the cluster has no quorum.
 
-        Every new SDK client waits for this check, including clients whose eventually consistent requests need no
-        quorum.
+        Every new SDK client waits for this check, including clients whose default reads need no quorum.
         """
         if self._quorums is None:
             text = f"dapr outbound is not ready: {_NOT_SERVING}"

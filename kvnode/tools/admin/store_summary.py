@@ -56,8 +56,8 @@ def _losing_writes(stores: Mapping[str, Fields]) -> Iterator[str]:
             'remove the number for w, so that it is "majority"': any(map(_has_weak_w, stores.values())),
             'set durability = "fsync"': any(fields.get("durability") == "os" for fields in stores.values()),
         }
-        remedy = " and ".join(text for text, is_needed in remedies.items() if is_needed)
-        yield f"{_name_stores(names)} can lose an acknowledged write: to prevent that, {remedy}"
+        needed = " and ".join(text for text, is_needed in remedies.items() if is_needed)
+        yield f"{_name_stores(names)} can lose an acknowledged write: to prevent that, {needed}"
 
 
 def _stopped_by_one_node(stores: Mapping[str, Fields]) -> Iterator[str]:
