@@ -44,6 +44,10 @@ DISTANCE_S: Final = 0.02
 
 Round-trip times are rounded down to whole units, so that reads treat the nodes of one region as equally near.
 """
+WRITE_TRIPS: Final = 4
+"""The round trips that a strong write may need: two for the key's running round, and two for its own."""
+DISTANT_QUORUM_S: Final = 0.125
+"""The round trip from which `WRITE_TRIPS` exceed the half second after which a new client hedges a write."""
 _WINDOW: Final = 5
 _TIMES_THE_OTHERS: Final = 3.0
 _BASELINE_S: Final = 300.0
@@ -153,6 +157,10 @@ class NodeHealth:
         """Bitmask of the running peers whose writes cannot reach this node, because of a broken link (R226)."""
         self.is_stalled = False
         """Whether the disk is full or hangs, so that the node cannot keep its copies of keys up to date (R184)."""
+        self.quorum_trip_s = 0.0
+        """The round trip within which a majority of the nodes has answered the latest probes."""
+        self.has_distant_quorum = False
+        """Whether `quorum_trip_s` is long, and not because this node alone has become slow (R258)."""
         self._behind = ""
         self._slots_without_quorum = 0
 
@@ -197,6 +205,12 @@ class NodeHealth:
             self.degraded = NO_QUORUM
         else:
             self.degraded = self._cause()
+
+    def on_quorum_trip(self, trip_s: float, excess_s: float, others_s: Sequence[float]) -> None:
+        """Record the round trip to a majority, of which `excess_s` is more than usual. `others_s` is as in `add`."""
+        self.quorum_trip_s = trip_s
+        is_slow_alone = excess_s >= LIMITS_S[SLOW_NETWORK] and is_outlier(excess_s, others_s)
+        self.has_distant_quorum = trip_s >= DISTANT_QUORUM_S and not is_slow_alone
 
     def _cause(self) -> str:
         slow = [cause for cause, slowness in self.causes.items() if slowness.is_slow]

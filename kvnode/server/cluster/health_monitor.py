@@ -173,10 +173,13 @@ class HealthMonitor:
         network_s = self._majority_s([each.delay_s for each in probings])
         self._without_transfers.add(self._majority_s([each.sample_s for each in probings]))
         health.causes[SLOW_NETWORK].is_exempt = self._is_exempt(now_s)
+        others_s = [each.reported_s for each in probings if each.reported_s is not None]
+        trip_s = max(0.0, self._majority_s([each.rtt_s for each in probings]) - 2 * self._loop_s)
+        health.on_quorum_trip(trip_s, network_s, others_s)
         before = health.degraded
         health.add(
             {SLOW_LOOP: self._loop_s, SLOW_DISK: self._sync_s, SLOW_NETWORK: network_s},
-            [each.reported_s for each in probings if each.reported_s is not None],
+            others_s,
             not (is_serving and self._peers.is_cut_off()),
         )
         self._announce(before)

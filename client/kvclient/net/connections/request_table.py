@@ -69,7 +69,7 @@ class RequestTable:
             return
 
     def defer(self, number: int, wait_ms: int) -> None:
-        """Postpone the hedge of a write that waits for its turn at its node, for `wait_ms` (R245)."""
+        """Postpone the hedge of a write by `wait_ms`, because its node has a reason to take that long (R245, R258)."""
         entry = self.pending.get(number)
         if entry is not None and wait_ms:
             entry.waited_s = -wait_ms / 1000

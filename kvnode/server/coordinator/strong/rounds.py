@@ -26,6 +26,7 @@ from kvclient.wire.status import RoundStatus
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
 from kvnode.config import Limits
 from kvnode.core.full_disk import is_read_or_delete
+from kvnode.core.health import DISTANCE_S
 from kvnode.core.marks import mark
 from kvnode.core.model.dedup import decode_txn_state, latest_intent
 from kvnode.core.model.intents import Intent
@@ -106,6 +107,7 @@ def _accept(number: int, epoch: int, item: tuple[bytes, Ballot, bytes, bytes, Ve
 PREPARES: Final = RequestKind(None, m.PrepareBatch)
 _RESERVE_PREPARES: Final = RequestKind(lambda number, epoch, item: m.PrepareInReserve(number, epoch, *item[:2]), None)
 ACCEPTS: Final = RequestKind(_accept, m.AcceptBatch)
+_REVIEWS_PER_TRIP: Final = 4
 _BALLOTS_BYTES: Final = 140
 """Approximate size of the ballots and versions in one request."""
 
@@ -170,7 +172,7 @@ class Strong(QueueOwner):
         self.ready: list[KeyQueue] = []
         """The queues that `start_ready` will start."""
         self.round_s = 0.0
-        """Moving average of the round duration."""
+        """Moving average of the round duration. It is at least the round trip to a majority (R258)."""
         self._begun = self._retried = self._prepares_avoided = 0
 
     def stats(self) -> RoundStatus:
@@ -802,11 +804,15 @@ class Strong(QueueOwner):
         """Pause for `backoff_s` before retrying a failed Paxos round (R18).
 
         `left_s` is the time until the earliest deadline of the round's operations. If the pause would outlast half of
-        `left_s`, the node checks at that point whether it can retry early.
+        `left_s`, the node checks at that point whether it can retry early. Between regions, where a pause lasts many
+        round trips, it checks several times in each (R258).
         """
-        half_s = left_s / 2
-        if self._limits.backoff_min_s < half_s < backoff_s:
-            return self._pause(queue, half_s, partial(self._review_backoff, queue, round_, backoff_s - half_s, half_s))
+        review_s = left_s / 2
+        if (trip_s := self._peers.health.quorum_trip_s) >= DISTANCE_S:
+            review_s = min(review_s, trip_s / _REVIEWS_PER_TRIP)
+        if self._limits.backoff_min_s < review_s < backoff_s:
+            review = partial(self._review_backoff, queue, round_, backoff_s - review_s, left_s - review_s)
+            return self._pause(queue, review_s, review)
         return self._pause(queue, backoff_s, partial(self._end_failed, queue, round_, ""))
 
     def _review_backoff(self, queue: KeyQueue, round_: Round, backoff_s: float, left_s: float) -> bool:
@@ -896,6 +902,8 @@ class Strong(QueueOwner):
 
     def tick(self, now_s: float) -> None:
         """Fail the operations whose deadline has passed, and time out rounds that lack replies (R18)."""
+        # Until some rounds have ended, their average would cut short every round and backoff on slow links (R258).
+        self.round_s = max(self.round_s, min(self._peers.health.quorum_trip_s, self._round_timeout_s))
         with self._batcher:
             if self._queues:
                 self._check_deadlines(now_s, self._clock.wall_ms())
