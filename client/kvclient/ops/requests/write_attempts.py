@@ -63,6 +63,15 @@ class WriteAttempts(ABC, Generic[Request, State]):
 
         Raises OutcomeUnknown, or another KvError if the write was definitely not applied.
         """
+        try:
+            return await self._until_answered(link, reply)
+        except (QuorumUnreachable, OutcomeUnknown) as error:
+            lacks_quorum = isinstance(error, QuorumUnreachable) or isinstance(error.__cause__, QuorumUnreachable)
+            if lacks_quorum and self._would_succeed_with_one_copy():
+                error.args = (f"{error}. {ONE_COPY_REMEDY}",)
+            raise
+
+    async def _until_answered(self, link: NodeConnection | None, reply: Reply) -> Won:
         while link is None or not self._is_answer(reply):
             state = self._next_state(link, reply)
             try:
@@ -134,8 +143,6 @@ class WriteAttempts(ABC, Generic[Request, State]):
             return won
         if self._is_in_doubt or self.is_shared:
             raise self.unknown(error) from error
-        if isinstance(error, QuorumUnreachable) and self._would_succeed_with_one_copy():
-            error.args = (f"{error}. {ONE_COPY_REMEDY}",)
         raise error
 
     def _would_succeed_with_one_copy(self) -> bool:
