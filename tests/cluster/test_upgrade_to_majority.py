@@ -1,0 +1,123 @@
+"""A cluster of release 0.12 gets `w = "majority"` with its last upgraded node, unless it has chosen a number (R257)."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+
+import pytest
+from support.real_clusters import kvnode
+
+import kvclient.sync
+from kvclient.wire.values import version_timestamp_ms
+from kvnode import config
+from kvnode.local import plan
+
+pytestmark = pytest.mark.slow
+
+BEFORE = "0.12.0"
+NAMES = ("n1", "n2", "n3")
+APPLY = ("apply", "--config", "applied.toml", "--yes")
+OLD_PUT = "import sys, kvclient.sync\nwith kvclient.sync.connect(sys.argv[1]) as kv: kv.put('old-client', 1)"
+
+
+@pytest.fixture
+def released(install_release):
+    return os.environ | {"PYTHONPATH": str(install_release(BEFORE))}
+
+
+def succeed(folder, *arguments, env=None):
+    command = [sys.executable, "-m", "kvnode", *arguments]
+    done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=150, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def w_at(node):
+    with kvclient.sync.connect(node, timeout=60) as kv:
+        return {name: "majority" if each["w_is_majority"] else each["w"] for name, each in kv.stores().items()}
+
+
+def wait_for_w(address, expected):
+    """Wait until the stores have the `expected` W, whichever node a client starts from."""
+    end_s = time.monotonic() + 60
+    for node in address.split(","):
+        while (found := w_at(node)) != expected:
+            assert time.monotonic() < end_s, found
+            time.sleep(0.1)
+
+
+def test_each_store_switches_or_keeps_its_number_through_an_upgrade_and_a_rollback(tmp_path, released):
+    nodes = zip(NAMES, plan.free_ports(3), strict=True)
+    text = '[cluster]\nname = "c"\n' + "".join(
+        f'[[nodes]]\nid = "{n}"\nhost = "127.0.0.1"\nport = {p}\n' for n, p in nodes
+    )
+    text += "[stores.stated]\nw = 1\n[stores.raised]\n"
+    (tmp_path / "cluster.toml").write_text(text)
+    (tmp_path / "applied.toml").write_text(text + "w = 2\n[stores.undeclared]\n")
+    address = ",".join(node.address for node in config.load(tmp_path / "cluster.toml").nodes)
+    processes = {}
+
+    def restart(names, env):
+        for name in names:
+            if name in processes:
+                processes[name].terminate()
+                assert processes[name].wait() == 0
+            processes[name] = subprocess.Popen([sys.executable, "-m", "kvnode", "node", name], env=env, cwd=tmp_path)
+            running.callback(running.enter_context(processes[name]).kill)
+        succeed(tmp_path, "status", "--wait", "100")
+
+    with ExitStack() as running:
+        restart(NAMES, released)
+        assert "keep it until every node is upgraded" in succeed(tmp_path, *APPLY)
+        restart(NAMES, released)  # the nodes now know of the change, so a later difference of their file is an edit
+        numbers = {"default": 1, "stated": 1, "raised": 2, "undeclared": 1}
+        restart(NAMES[:2], None)
+        wait_for_w(address, numbers)
+
+        restart(NAMES[2:], None)
+        wait_for_w(address, numbers | {"default": "majority"})
+        said = succeed(tmp_path, "status", "--wait", "100")
+        assert "stores 'raised', 'stated', 'undeclared' can lose an acknowledged write" in said
+        subprocess.run([sys.executable, "-c", OLD_PUT, address], env=released, cwd=tmp_path, check=True)
+        with kvclient.sync.connect(address, timeout=60) as kv:
+            assert version_timestamp_ms(kv.get("old-client", r=3).version) == 0, "it is not a strong write"
+            kv.store("undeclared").put("k", 1)
+        succeed(tmp_path, *APPLY)
+        switched = numbers | {"default": "majority", "undeclared": "majority"}
+        wait_for_w(address, switched)
+        succeed(tmp_path, "backup", "backup.gz")
+
+        restart(NAMES, released)
+        wait_for_w(address, numbers)
+        succeed(tmp_path, "restore", "backup.gz", "--store", "undeclared", "--into", "copy", env=released)
+        restart(NAMES, None)
+        wait_for_w(address, switched | {"copy": 1})
+        succeed(tmp_path, "restore", "backup.gz", "--store", "undeclared", "--into", "new")
+        wait_for_w(address, switched | {"copy": 1, "new": "majority"})
+
+
+def test_a_cluster_that_up_started_without_a_file_switches_once_and_then_keeps_its_option(tmp_path, released):
+    directory = tmp_path / ".kvnode"
+    directory.mkdir()
+    # This is how `up` saves a cluster without a file. Free ports keep the test away from a developer's own cluster.
+    (directory / "cluster.toml").write_text(plan.on_free_ports(config.local(1, directory)).to_toml())
+    (directory / "supervisor.lock").touch()
+
+    def start(*options, env=None):
+        try:
+            said = succeed(tmp_path, "up", "--detach", "--no-gateway", *options, env=env)
+            quorums = json.loads(succeed(tmp_path, "status", "--json"))["quorums"]
+            return "now waits for a majority" in said, quorums["default"]["can_lose_writes"]
+        finally:
+            kvnode("down", cwd=tmp_path)
+
+    assert start(env=released) == (False, True)
+    assert start() == (True, False)
+    assert start() == (False, False)
+    assert start("-w", "1") == (False, True)
+    assert start() == (False, True)

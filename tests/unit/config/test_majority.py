@@ -1,0 +1,132 @@
+"""`w = "majority"` is the default, and is written only in forms that release 0.12 can read (R257)."""
+
+from __future__ import annotations
+
+import tomllib
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvclient.errors import ConfigError
+from kvnode.config import StoreConfig, local, parse, starter, store_tables
+from kvnode.core.store_record import FileMemory, merge
+from kvnode.local import plan, saved_config, statefile
+from kvnode.local.overrides import Overrides
+from kvnode.local.replication import Replication
+from kvnode.tools.admin import store_summary
+
+NODES = '[cluster]\nname = "c"\n' + "".join(
+    f'[[nodes]]\nid = "n{n}"\nhost = "127.0.0.1"\nport = {n}\n' for n in range(1, 6)
+)
+
+
+def stores(text):
+    return parse(NODES + text, Path()).stores
+
+
+def w_of(config):
+    return {store.w for store in config.stores.values()}
+
+
+def test_a_majority_follows_each_stores_own_replicas():
+    parsed = stores("[stores.five]\nreplicas = 5\n[stores.one]\nreplicas = 1")
+    assert {name: (store.w, store.write_copies) for name, store in parsed.items()} == {
+        "default": ("majority", 2),
+        "five": ("majority", 3),
+        "one": ("majority", 1),
+    }
+    assert parsed["five"].with_quorums(2, 0, 0).write_copies == 2
+
+
+def test_a_number_is_inherited_unless_a_store_states_the_word():
+    config = parse(NODES + '[stores.default]\nw = 1\n[stores.cache]\n[stores.orders]\nw = "majority"', Path())
+    assert [store.w for store in config.stores.values()] == [1, 1, "majority"]
+    assert plan.checked(config).stores == config.stores
+    assert stores(store_tables.to_toml(as_a_command_sees(config.stores))) == config.stores
+
+
+def as_a_command_sees(declared):
+    return store_tables.from_welcome(store_tables.to_welcome(declared), with_ring=True)
+
+
+@pytest.mark.parametrize("value", ['"most"', '"2"', "0", "true"])
+def test_another_value_is_refused_with_the_choices(value):
+    with pytest.raises(ConfigError, match='expected "majority", or an integer from 1 to 7'):
+        stores(f"[stores.default]\nw = {value}")
+
+
+def test_no_file_that_we_write_or_ship_states_the_default():
+    config = local(3)
+    texts = [starter.cluster_file(config, "title", is_full=is_full) for is_full in (False, True)]
+    texts.append(Path(__file__).parents[3].joinpath("cluster.toml").read_text())
+    assert all('# w = "majority"' in text for text in texts)
+    texts += [config.to_toml(), store_tables.to_toml(as_a_command_sees(config.stores))]
+    assert not any("w" in table for text in texts for table in tomllib.loads(text)["stores"].values())
+
+
+@pytest.mark.parametrize("w", ["majority", 1, 2])
+def test_a_stored_table_has_a_number_and_reads_back_unchanged(w):
+    tables = store_tables.to_tables({"default": StoreConfig(w=w)})
+    for stored in (store_tables.encoded(tables), store_tables.without_defaults(tables)):
+        assert stored["default"].get("w", 1) == (2 if w == 2 else 1)
+        assert store_tables.with_defaults(stored) == tables
+
+
+@pytest.mark.parametrize(("remembered", "applied", "merged"), [(1, 1, "majority"), (1, 2, 2), (2, 2, "majority")])
+def test_the_new_default_replaces_only_a_1_or_a_number_that_was_deleted_from_the_file(remembered, applied, merged):
+    before, file, current = (
+        store_tables.with_defaults({"default": {"w": w}}) for w in (remembered, "majority", applied)
+    )
+    changed_in = {"default": {"w": 2}}
+    assert merge(FileMemory(before, changed_in), file, current, changed_in)["default"]["w"] == merged
+
+
+class TestTheSavedCopyOfRelease012:
+    @pytest.fixture(autouse=True)
+    def _saved(self, tmp_path, monkeypatch):
+        monkeypatch.chdir(tmp_path)
+        self.directory = tmp_path / ".kvnode"
+        self.directory.mkdir()
+        (self.directory / statefile.LOCK_FILE).touch()
+        old = Replication(w=1).applied_to(local(3, self.directory))
+        old = replace(old, limits=replace(old.limits, commit_delay_s=0.02))
+        (self.directory / statefile.CONFIG_FILE).write_text(old.to_toml())
+
+    def test_gets_the_new_defaults(self):
+        assert w_of(plan.make()) == {"majority"}
+        assert plan.make().limits == local(3).limits
+
+    def test_keeps_w_1_from_the_first_start_with_that_option(self):
+        saved_config.save(self.directory, plan.make(replication=Replication(w=1)))
+        assert w_of(plan.make()) == {1}
+        assert w_of(plan.make(replication=Replication(w="majority"))) == {"majority"}
+
+    def test_keeps_the_w_1_of_the_file_that_it_was_made_from(self, tmp_path):
+        file = tmp_path / "own.toml"
+        file.write_text(NODES + "[stores.statestore]\nw = 1")
+        used = Overrides(data_dir=str(self.directory))
+        statefile.save(self.directory, statefile.State(0, "", "", "", (), origin=str(file), overrides=used))
+        assert [name for name, store in plan.make().stores.items() if store.w == 1] == ["statestore"]
+
+
+def risks(text):
+    return [line for line in store_summary.quorum_lines(store_tables.to_welcome(stores(text))) if "N=" not in line]
+
+
+def test_one_line_names_the_stores_that_can_lose_a_write():
+    safe = '[stores.locks]\nw = 1\nconsistency = "strong"\n[stores.sets]\ntype = "set"\nw = 2\n'
+    assert risks(safe) == []
+    (line,) = risks(safe + '[stores.a]\nw = 1\n[stores.b]\nw = 2\n[stores.c]\ndurability = "os"')
+    assert line.startswith("stores 'a', 'b', 'c' can lose an acknowledged write")
+
+
+@pytest.mark.parametrize(
+    ("table", "remedy"),
+    [("replicas = 2", "use three replicas"), ("q1 = 3", "the default q1 and q2"), ("q2 = 3", "the default q1 and q2")],
+)
+def test_a_store_that_one_dead_node_stops_is_named_with_its_remedies(table, remedy):
+    (line,) = risks(f"[stores.a]\n{table}")
+    assert line.startswith("store 'a': one dead node stops default writes")
+    assert remedy in line
+    assert "w = 1" in line
