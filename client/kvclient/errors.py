@@ -74,7 +74,8 @@ class OutcomeUnknown(KvError):
     To find out, repeat the call with `operation_id=error.operation_id`. An operation is never applied twice.
 
     Attributes:
-        operation_id: The id to retry with. It is empty for eventual writes and for `atomically`, which have none.
+        operation_id: The id to retry with. It is empty for calls that have none: `atomically`, an eventual write such
+            as a put with `w=1`, and a default change of a CRDT.
         retryable: False if repeating the call cannot determine the outcome, for example because it is too late and the
             nodes no longer have a record of the operation.
         reason: The error message without its advice to retry with the operation id. Empty if it has no such advice.
@@ -92,7 +93,10 @@ class OutcomeUnknown(KvError):
 
 
 class QuorumUnreachable(KvError):
-    """Too few replicas of the key are reachable to form a quorum. The operation was not applied."""
+    """Too few replicas of the key are reachable to form a quorum. The operation was not applied.
+
+    A default write needs a majority of the replicas, and a default read needs one.
+    """
 
     code = codes.QUORUM_UNREACHABLE
     retryable = True

@@ -318,7 +318,7 @@ class Store(StoreHandle[V], GuessedMethods):
         key's result.
 
         Example:
-            kv.put("price/tea", 3, consistency="strong")
+            kv.put("price/tea", 3)
             items = kv.get_many(["price/tea", "price/milk"], consistency="strong", raise_errors=True)
             print(items["price/tea"].value, items["price/milk"])  # prints: 3 None
 
@@ -377,7 +377,7 @@ class Store(StoreHandle[V], GuessedMethods):
         `complete=True` to include every write that a majority of the replicas has acknowledged.
 
         Example:
-            kv.put_many({"user/ada": 1815, "user/bob": 1902, "user/cy": 1928}, w=2, raise_errors=True)
+            kv.put_many({"user/ada": 1815, "user/bob": 1902, "user/cy": 1928}, raise_errors=True)
             page = [item.key for item in kv.scan("user/", limit=2, complete=True)]
             print(page)  # prints: ['user/ada', 'user/bob']
             for item in kv.scan("user/", after=page[-1], complete=True):
@@ -502,7 +502,7 @@ class Store(StoreHandle[V], GuessedMethods):
         time. It survives connection and node failures.
 
         Example:
-            kv.put("job/7", "done", consistency="strong")  # usually another process does this later
+            kv.put("job/7", "done")  # usually another process does this later
             for item in kv.watch("job/7"):
                 if item is not None and item.value == "done":
                     break
@@ -668,7 +668,7 @@ class Store(StoreHandle[V], GuessedMethods):
         """Apply operations to one or more keys atomically, with strong consistency. Either all take effect, or none.
 
         Example:
-            ada = kv.put("account/ada", 100, consistency="strong")
+            ada = kv.put("account/ada", 100)
             transfer = {"account/ada": kvclient.Put(70, etag=ada.etag), "account/bob": kvclient.Put(30, create=True)}
             items = kv.transact(transfer)  # raises EtagMismatch if a condition fails
             print(items["account/bob"].value)  # prints: 30
@@ -721,7 +721,7 @@ class Store(StoreHandle[V], GuessedMethods):
                 tx.put("receipt/1", 30)
                 return ada.value - 30
 
-            kv.put("account/ada", 100, consistency="strong")
+            kv.put("account/ada", 100)
             print(kv.atomically(pay))  # prints: 70
 
         Args:
@@ -888,8 +888,8 @@ class Store(StoreHandle[V], GuessedMethods):
         computations have ended without a stored result, all callers that waited for them compute concurrently.
 
         If the key exists, the call costs one `get` at the store's consistency level. A computed result is stored
-        strongly, and only if the key is still missing. A strong or quorum `delete` of the key while `function` runs
-        prevents the result from being stored.
+        strongly, and only if the key is still missing. A `delete` of the key while `function` runs prevents the result
+        from being stored, if it waits for a majority, as it does by default.
         """
         if iscoroutinefunction(function):
             raise InvalidRequest("get_or_compute() of kvclient.sync takes a plain function, not an async one")

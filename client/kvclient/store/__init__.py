@@ -20,15 +20,17 @@ class Store(ComputeCalls[V], TransactionCalls[V], IncrementCalls[V], WatchCalls[
     An option that a call does not specify is taken from the store's defaults, then from the client's, and then from the
     cluster's settings for the store. The options are:
 
-    - `consistency`: "eventual"; "quorum" (eventual, with `r` and `w` set to a majority); "session" (writes are strong,
-      and reads reflect everything that this client or session has written or read); or "strong" (linearizable).
+    - `consistency`: "eventual" (a read asks `r` replicas); "quorum" (`r` and `w` are at least a majority); "session"
+      (writes are strong, and reads reflect everything that this client or session has written or read); or "strong"
+      (linearizable). With the default `w`, a put or delete is a strong write at every level.
     - `concurrency`: "last-write" or "first-write". With "first-write", a write without an ETag succeeds only if the key
       does not exist. Such a write runs a Paxos round, as does every write with `etag=` or `create=True`.
-    - `r`, `w`: the number of replicas that an eventual read or write waits for, from 1 to the replication factor.
-      `w="any"` accepts one durable copy on any node. Both are raised to what the consistency level requires. A put or
-      delete with a version check waits for the greatest of `w`, `r` and a majority. Strong calls, and those that are
-      always strong, such as `incr` and `lock`, ignore the cluster's `w` and `r`. A `w` that the program sets raises
-      their writes too.
+    - `r`, `w`: the number of replicas that a read or write waits for, from 1 to the replication factor. By default, `r`
+      is 1 and `w` is a majority. A smaller `w`, or a number for `w` in the cluster's settings, makes a put or delete an
+      *eventual* write, which can be lost after it was acknowledged. `w="any"` accepts one durable copy on any node.
+      Both are raised to what the consistency level requires. A put or delete with a version check waits for the
+      greatest of `w`, `r` and a majority. Strong calls, and those that are always strong, such as `incr` and `lock`,
+      ignore the cluster's `w` and `r`. A `w` that the program sets raises their writes too.
     - `ttl`: seconds until the key expires, greater than 0, or "never". **A write replaces the key's expiry**, so a
       `put` or `update` without a `ttl` makes a key permanent unless the store has a default. Pass `ttl="keep"` to these
       calls to keep the expiry.
@@ -36,7 +38,7 @@ class Store(ComputeCalls[V], TransactionCalls[V], IncrementCalls[V], WatchCalls[
       `put` of more than 256 KiB gets one more second for each MiB.
     - `exactly_once`: if True (the default), an eventual write is retried, on other nodes if necessary, until it is
       acknowledged, and takes effect once. False saves a round trip, but a node failure during the write then raises
-      `OutcomeUnknown`.
+      `OutcomeUnknown`. A default put or delete is not an eventual write, and always takes effect once.
     - `max_age`: a read may be served from this client's cache if the item was requested or written at most this many
       seconds ago. Concurrent reads of one key then share a request. 0 (the default) bypasses the cache.
 

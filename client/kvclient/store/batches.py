@@ -72,7 +72,7 @@ class BatchCalls(KeyCalls[V]):
         key's result.
 
         Example:
-            await kv.put("price/tea", 3, consistency="strong")
+            await kv.put("price/tea", 3)
             items = await kv.get_many(["price/tea", "price/milk"], consistency="strong", raise_errors=True)
             print(items["price/tea"].value, items["price/milk"])  # prints: 3 None
 

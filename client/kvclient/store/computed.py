@@ -104,8 +104,8 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         computations have ended without a stored result, all callers that waited for them compute concurrently.
 
         If the key exists, the call costs one `get` at the store's consistency level. A computed result is stored
-        strongly, and only if the key is still missing. A strong or quorum `delete` of the key while `function` runs
-        prevents the result from being stored.
+        strongly, and only if the key is still missing. A `delete` of the key while `function` runs prevents the result
+        from being stored, if it waits for a majority, as it does by default.
         """
         call = Computation(key, function, ttl, wait, lock_ttl, max_age, timeout)
         if (item := await self._look_up(call)) is not None:

@@ -146,7 +146,7 @@ class TransactionCalls(KeyCalls[V]):
         """Apply operations to one or more keys atomically, with strong consistency. Either all take effect, or none.
 
         Example:
-            ada = await kv.put("account/ada", 100, consistency="strong")
+            ada = await kv.put("account/ada", 100)
             transfer = {"account/ada": kvclient.Put(70, etag=ada.etag), "account/bob": kvclient.Put(30, create=True)}
             items = await kv.transact(transfer)  # raises EtagMismatch if a condition fails
             print(items["account/bob"].value)  # prints: 30
@@ -208,7 +208,7 @@ class TransactionCalls(KeyCalls[V]):
                 tx.put("receipt/1", 30)
                 return ada.value - 30
 
-            await kv.put("account/ada", 100, consistency="strong")
+            await kv.put("account/ada", 100)
             print(await kv.atomically(pay))  # prints: 70
 
         Args:

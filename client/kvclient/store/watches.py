@@ -27,7 +27,7 @@ class WatchCalls(PrefixCalls[V]):
         time. It survives connection and node failures.
 
         Example:
-            await kv.put("job/7", "done", consistency="strong")  # usually another process does this later
+            await kv.put("job/7", "done")  # usually another process does this later
             async for item in kv.watch("job/7"):
                 if item is not None and item.value == "done":
                     break

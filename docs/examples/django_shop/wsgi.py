@@ -3,7 +3,7 @@
     pip install django limits gunicorn
     cd docs/examples/django_shop
     kvnode up --detach      # its cluster.toml gives the cache and the sessions their budgets
-    kvnode put stock/teapot 100 --consistency strong
+    kvnode put stock/teapot 100
     gunicorn --workers 4 --preload wsgi
 
     curl -c cookies -d name=ada localhost:8000/login

@@ -1,6 +1,6 @@
 """A FastAPI shop whose whole state is in kvnode, so that any number of processes can serve it.
 
-Start a cluster with `kvnode up`, and stock it with `kvnode put teapot 10 --store stock --consistency strong`. Then run
+Start a cluster with `kvnode up`, and stock it with `kvnode put teapot 10 --store stock`. Then run
 `SHOP_PASSWORD=secret uvicorn shop:app --workers 4` in this directory. KVNODE_URL selects another cluster.
 """
 

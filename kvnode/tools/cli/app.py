@@ -141,7 +141,7 @@ def cli() -> None:
 
     \b
     Example:
-      kvnode up --detach --replicas 3 -w 2 -r 2
+      kvnode up --detach --replicas 3 -r 2
       kvnode put greeting hello
       kvnode kill n1
       kvnode get greeting

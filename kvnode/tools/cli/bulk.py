@@ -54,8 +54,8 @@ def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, 
     `kvnode import` restores each value byte for byte, along with its expiry time.
 
     An export is not a snapshot. Keys are read one at a time while other clients write, so it may contain only part of a
-    transaction. It includes every strong write that completed before it started, even if a replica was down. An
-    eventual write that has reached only one replica may be missing. Deletes, ETags and operation outcomes are not
+    transaction. It includes every default or strong write that completed before it started, even if a replica was down.
+    A write with w=1 that has reached only one replica may be missing. Deletes, ETags and operation outcomes are not
     exported.
 
     With --output, the file appears only when it is complete. An interrupted export leaves a .partial file next to it,

@@ -206,7 +206,11 @@ write_options = _options(
         help="With first-write, a key that exists changes only with its --etag. Default: the store's setting.",
     ),
     click.option("--etag", help="Proceed only if this is the key's current ETag; otherwise exit with code 3."),
-    click.option("-w", metavar="N|any", help="Number of replicas that must acknowledge the write."),
+    click.option(
+        "-w",
+        metavar="N|any",
+        help="Number of replicas that must acknowledge the write. Below a majority, the write can be lost.",
+    ),
     json_option,
 )
 
