@@ -28,6 +28,7 @@ from kvclient.net.addressing.addresses import Address, parse_seeds
 from kvclient.net.addressing.store_names import closest
 from kvclient.net.addressing.url import Url, from_environment, is_url, parse_url
 from kvclient.net.connections.replies import EXPIRED, UNSENT, ClientRequest, Reply
+from kvclient.net.connections.welcome import hello, why_unusable
 from kvclient.net.routing.pool import ConnectionPool
 from kvclient.net.routing.routing_table import Table
 from kvclient.operation_ids import BackdatedId
@@ -61,6 +62,8 @@ __all__ = [  # noqa: RUF022
     "BackdatedId",
     # Bound a sum from above in a transaction.
     "BoundedAdd",
+    "hello",
+    "why_unusable",
     # Send a request to one chosen node.
     "ClientRequest", "ConnectionPool", "EXPIRED", "Options", "Reply", "UNSENT",
     # Read a clock that tests cannot freeze, or replace the client's clock and randomness in a simulation.

@@ -18,7 +18,7 @@ from typing import Any, TypedDict, Unpack
 
 from kvclient import units
 from kvclient.errors import ConfigError
-from kvclient.wire.client_messages import MIN_VERSION
+from kvclient.wire.handshake import MIN_VERSION
 from kvclient.wire.values import STORE_BYTES_MAX
 
 _SPEC = "spec"
@@ -59,7 +59,7 @@ class Spec:
     word: str = ""
     """A string that is accepted in place of a number, if there is one."""
     since: int = 0
-    """The feature version (`client_messages.VERSION`) that added the setting.
+    """The feature version (`VERSION`) that added the setting.
 
     While the previous release lacks the setting, it is written only where it is used (R197). After that, only a store
     setting needs `since`, because backups from before that version lack it.

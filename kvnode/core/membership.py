@@ -46,7 +46,7 @@ class Candidate(NamedTuple):
     node: RingNode
     address: Address
     types: int | None = None
-    """The digest of the store types in the node's handshake, or None if it sent none. Progress reports omit it."""
+    """The digest of the store types in the node's handshake. It is None in a progress report, which omits it."""
 
 
 class Epoch(NamedTuple):

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Container, Mapping
-from typing import Any
 
+from kvclient.wire.admin_replies import ChangeReply, RingMember
 from kvnode.core import membership, placement
 from kvnode.core.failure_domains import Location, critical_domains, host_name
 from kvnode.core.membership import Candidate, ChangeRejected, Epoch
@@ -14,42 +14,40 @@ from kvnode.core.ring import RingNode, RingRecord, get_ring
 Addresses = Mapping[str, tuple[str, int]]
 
 
-def describe(epoch: Epoch, up: Container[str], addresses: Addresses) -> dict[str, Any]:
-    """Describe `epoch`, given the names of the nodes that are up and the current addresses.
-
-    A node's "name" is its `RingNode.id`, and its "id" is `RingNode.node_id`, the id of its data directory. It "owns"
-    two numbers of partitions: those that it replicates, and those for which it is the primary.
-    """
+def describe(epoch: Epoch, up: Container[str], addresses: Addresses) -> ChangeReply:
+    """Describe `epoch`, given the names of the nodes that are up and the current addresses."""
     ring = epoch.next or epoch.ring
     shares = membership.partition_counts(ring)
+    nodes = []
+    for node, state, stays in membership.roles(epoch):
+        member: RingMember = {
+            "name": node.id,
+            "id": f"{node.node_id:016x}" if node.node_id else "",
+            "zone": node.zone,
+            "host": node.host,
+            "weight": node.weight,
+            "address": "{}:{}".format(*epoch.addresses[node.id]),
+            "state": state if node.id in up or state == "dead" else "down",
+            "stays": stays,
+            "owns": shares[node.id] if stays else [0, 0],
+        }
+        if node.place:
+            member["place"] = node.place
+        nodes.append(member)
     return {
         "epoch": epoch.number,
         "is_joint": epoch.is_joint,
         "what": membership.describe(epoch),
         "partitions": epoch.ring.partitions,
         "stores": {name: list(sizes) for name, sizes in ring.stores.items()},
-        "nodes": [
-            {
-                "name": node.id,
-                "id": f"{node.node_id:016x}" if node.node_id else "",
-                "zone": node.zone,
-                "host": node.host,
-                "weight": node.weight,
-                "address": "{}:{}".format(*epoch.addresses[node.id]),
-                "state": state if node.id in up or state == "dead" else "down",
-                "stays": stays,
-                "owns": shares[node.id] if stays else [0, 0],
-                **({"place": node.place} if node.place else {}),
-            }
-            for node, state, stays in membership.roles(epoch)
-        ],
+        "nodes": nodes,
         "critical": _critical_domains(epoch),
         "is_spread": placement.is_spread(ring, addresses),
         "gets": dict(membership.incoming_partitions(epoch)) if epoch.is_joint else {},
     }
 
 
-def preview(current: Mapping[str, Any], target: RingRecord, joining: Addresses) -> dict[str, Any]:
+def preview(current: ChangeReply, target: RingRecord, joining: Addresses) -> ChangeReply:
     """Describe the change from the ring that `current` describes to `target`. Raises ChangeRejected.
 
     The nodes in `joining` need not be running. Their ids are therefore unknown, and placeholders are used for all.
@@ -68,7 +66,7 @@ def preview(current: Mapping[str, Any], target: RingRecord, joining: Addresses) 
     return {**current, **planned, "nodes": [{**node, "id": ids.get(node["name"], "")} for node in planned["nodes"]]}
 
 
-def _parse(current: Mapping[str, Any]) -> Epoch:
+def _parse(current: ChangeReply) -> Epoch:
     nodes = []
     addresses = {}
     dead = []

@@ -30,6 +30,7 @@ from typing import Any, Final
 import uvloop
 
 from kvclient.errors import KvError
+from kvclient.wire.admin_replies import ChangeReply
 from kvclient.wire.status import NodeStatus
 from kvnode.local import statefile
 from kvnode.server import messages as m
@@ -102,7 +103,7 @@ class MembershipChange:
             elif isinstance(status, dict):
                 self.allowed.append(status["repair_budget"]["allowed"])
 
-    async def _request(self, what: str) -> Stats:
+    async def _request(self, what: str) -> ChangeReply:
         request = m.ChangeMembership(1, what, self._node if what else "", "", 0, b"")
         ring = await probe.change(self._cluster.addresses, "", request)
         if "refused" in ring:

@@ -22,12 +22,13 @@ from support.real_clusters import RealCluster, kvnode, run_cluster
 
 from kvclient.wire import codes
 from kvclient.wire.frames import Decoder, encode
+from kvclient.wire.handshake import FROM_NODE, PROTOCOL_VERSION, VERSION
 from kvnode.server import messages as m
 
 pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
-HELLO = {"protocol": m.PROTOCOL_VERSION, "cluster": "", "role": "client", "version": m.VERSION, "token": ""}
+HELLO = {"protocol": PROTOCOL_VERSION, "cluster": "", "role": "client", "version": VERSION, "token": ""}
 
 
 class RawClient:
@@ -96,10 +97,8 @@ def dial(attacked: RealCluster) -> Iterator[Dial]:
 def test_client_cannot_impersonate_a_node_by_replaying_its_welcome(dial: Dial) -> None:
     """S1"""
     result = dial(1).greeting.fields
-    assert not any(result.get(name) for name in ("incarnation", "process", "found", "age", "ring"))
-    assert (
-        dial(**{name: result[name] for name in ("cluster", *m.NODE_FIELDS)}, role="node").greeting.code == codes.DENIED
-    )
+    assert not any(result.get(name) for name in ("incarnation", "process", "found", "age"))
+    assert dial(**{name: result[name] for name in FROM_NODE}, role="node").greeting.code == codes.DENIED
 
 
 @pytest.mark.parametrize("command", [("node", "n1"), ("gateway",), ("up",)], ids=" ".join)

@@ -20,12 +20,14 @@ from typing import Any
 import psutil
 import pytest
 from support.real_clusters import RealCluster, run_cluster
+from unit.server.net.harness import NODE
 
 import kvclient
 import kvclient.sync
 from kvclient.net.addressing.tls import make_context
 from kvclient.wire import codes
 from kvclient.wire.frames import Decoder, encode
+from kvclient.wire.handshake import PROTOCOL_VERSION, VERSION
 from kvclient.wire.lock_keys import queue_key
 from kvnode import config as configuration
 from kvnode.config import Config
@@ -131,8 +133,9 @@ def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
 def node_hello(cluster: RealCluster, name: str = "n1", **changes: Any) -> m.Hello:
     """Return a HELLO that claims to be from a node, with a higher directory generation than any real one."""
     stats = {"cluster": cluster.config.cluster_name, "name": name, "node_id": 7, "incarnation": 1 << 31, "process": 1}
-    stats |= {"version": m.VERSION, "epoch": 1, "found": 1 << 62, "age": 1 << 62}
-    return m.Hello({"protocol": m.PROTOCOL_VERSION, "role": "node", **stats, **changes})
+    stats |= {"version": VERSION, "epoch": 1, "found": 1 << 62, "age": 1 << 62}
+    stats = NODE | stats
+    return m.Hello({"protocol": PROTOCOL_VERSION, "role": "node", **stats, **changes})
 
 
 @pytest.mark.parametrize("what", ["no TLS", *IMPOSTORS])
@@ -444,7 +447,7 @@ async def test_a_hello_delayed_until_its_ca_is_retired_is_rejected(tmp_path: Pat
         assert not Raw(cluster.addresses[0], old).receive()
         await until(lambda: audit_entries(cluster, "refused"))
         assert audit_entries(cluster, "refused")[0]["address"] == "127.0.0.1", "S12: failed handshakes are audited too"
-        waiting.send(m.Hello({"protocol": m.PROTOCOL_VERSION, "role": "client", "cluster": ""}))
+        waiting.send(m.Hello({"protocol": PROTOCOL_VERSION, "version": VERSION, "role": "client", "cluster": ""}))
         assert [message.code for message in waiting.receive()] == [codes.DENIED]
 
 

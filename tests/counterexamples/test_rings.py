@@ -20,7 +20,7 @@ from support.membership_changes import (
 )
 from support.world import Call, World, name_of
 
-from kvclient.wire.client_messages import VERSION
+from kvclient.wire.handshake import VERSION
 from kvnode.config import StoreConfig
 from kvnode.core import membership
 from kvnode.core.load import Load

@@ -20,7 +20,7 @@ import pytest
 import kvclient
 import kvclient.sync
 from kvclient.wire import frames
-from kvclient.wire.client_messages import PURPOSE_EXTRA
+from kvclient.wire.handshake import PURPOSE_EXTRA
 from kvclient.wire.stores import MAJORITY
 from kvclient.wire.values import Version, body_version
 from kvnode.config import Limits, StoreConfig

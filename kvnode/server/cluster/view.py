@@ -20,11 +20,12 @@ own epoch (R39). See also `core.membership` and `core.ring`.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from kvclient.wire.crdt import TYPES
+from kvclient.wire.handshake import WelcomeFields
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX, tag_name
 from kvnode.config import DEFAULT_STORE, Config, StoreConfig, store_tables
 from kvnode.core.marks import mark
@@ -59,9 +60,6 @@ _CLIENT_FALLBACKS: Final = 2
 
 Any node can serve a client, but listing all of them would make the table 800 KB in a cluster of 160 nodes.
 """
-_LIMITS: Final = (
-    "value_bytes_max", "timeout_s", "timeout_s_max", "link_requests_max", "scan_page_max", "max_offset_ms",
-)  # fmt: skip
 
 
 class BadName(ValueError):
@@ -499,21 +497,31 @@ def types_digest(tables: Tables) -> int:
     return xxh3_64_intdigest(repr(typed).encode()) if typed else 0
 
 
-def table_for_clients(config: Config, view: View) -> dict[str, Any]:
+def table_for_clients(config: Config, view: View) -> WelcomeFields:
     """Return the routing table, store settings and limits that a client receives in WELCOME."""
     listed = max(store.replicas for store in view.stores.values()) + _CLIENT_FALLBACKS
     nodes = sorted({index for order in view.preference for index in order})
     numbers = {index: number for number, index in enumerate(nodes)}
-    return {
-        "nodes": [[view.names[index], *view.membership.addresses[view.names[index]]] for index in nodes],
+    limits = config.limits
+    table: WelcomeFields = {
+        "nodes": [(view.names[index], *view.membership.addresses[view.names[index]]) for index in nodes],
         "zones": {node.id: node.zone for node in view.membership.ring.nodes},
         "partitions": view.partitions,
         "preference": [[numbers[index] for index in order[:listed]] for order in view.preference],
         "stores": store_tables.to_welcome(view.stores),
         "added_stores": view.membership.stores.added,
-        "limits": {name: getattr(config.limits, name) for name in _LIMITS},
-        **({"dead_ranks": _dead_ranks(view.membership, listed)} if view.membership.dead else {}),
+        "limits": {
+            "value_bytes_max": limits.value_bytes_max,
+            "timeout_s": limits.timeout_s,
+            "timeout_s_max": limits.timeout_s_max,
+            "link_requests_max": limits.link_requests_max,
+            "scan_page_max": limits.scan_page_max,
+            "max_offset_ms": limits.max_offset_ms,
+        },
     }
+    if view.membership.dead:
+        table["dead_ranks"] = _dead_ranks(view.membership, listed)
+    return table
 
 
 def _dead_ranks(epoch: Epoch, listed: int) -> list[list[int]]:

@@ -10,12 +10,13 @@ from collections import Counter
 from collections.abc import Iterable
 from functools import reduce
 from operator import itemgetter
-from typing import Any, Final, cast
+from typing import Final, cast
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
 from kvclient.wire import codes
+from kvclient.wire.admin_replies import CopyReport, ExplainReply, ReplicaReport
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import (
     NO_BALLOT,
@@ -82,7 +83,7 @@ class Explanations:
     def _explain(self, rpc: Rpc, request: Request, placement: Placement, name: bytes) -> Steps:
         owners = placement.owners
         states = dict[int, ReplicaState]()
-        fields = dict[int, dict[str, Any]]()
+        fields = dict[int, ReplicaReport]()
         self._open += 1
         try:
             until_s = self._clock.monotonic_s() + _EXPLAIN_S
@@ -100,7 +101,7 @@ class Explanations:
             self._open -= 1
         store, _, key = name.partition(b"\0")
         differ = len({_digest(state) for state in states.values()}) > 1
-        report = {
+        report: ExplainReply = {
             "key": key.decode(),
             "store": store.decode(),
             "partition": int.from_bytes(placement.prefix, "big"),
@@ -115,7 +116,7 @@ class Explanations:
         request.reply(m.Result(request.number, report))
 
 
-def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int) -> dict[str, Any]:
+def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int) -> ExplainReply:
     """Return the EXPLAIN fields for multi-key transactions that involve the key (R54, R55).
 
     The field "held_by" describes the transaction that locks the key. The field "owes" is present if transactions have
@@ -123,7 +124,7 @@ def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int
     """
     _, record = max((state.greatest for state in states.values()), key=itemgetter(0), default=(NO_BALLOT, NO_RECORD))
     dedup_table = DedupTable.decode(record.dedup_table)
-    report = dict[str, Any]()
+    report: ExplainReply = {}
     if (intent := dedup_table.intent) is not None:
         report["held_by"] = {
             "transaction": f"{intent.series.hex()}/{intent.sequence}",
@@ -151,7 +152,7 @@ def _display_key(request: Request, key: bytes) -> str:
     return name.replace(b"\0", b"/", 1).decode(errors="replace")
 
 
-def _replica_report(state: ReplicaState, promised: Ballot) -> dict[str, Any]:
+def _replica_report(state: ReplicaState, promised: Ballot) -> ReplicaReport:
     return {
         "digest": _digest(state),
         "shows": _part(NO_BALLOT, visible_body(to_key_state(state))),
@@ -163,17 +164,17 @@ def _replica_report(state: ReplicaState, promised: Ballot) -> dict[str, Any]:
     }
 
 
-def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
+def _part(ballot: Ballot, body: bytes) -> CopyReport | None:
     if not body:
         return None
     version = body_version(body)
-    merged = {}
+    merged: CopyReport = {}
     if is_crdt(body):
         merged = {"operations": _operations(body)}
         body = body_header(dated(body)) + _crdt_content(body)
     prefix, size = body_preview(body, _PREFIX_BYTES)  # copying the whole value would be slow
     what = "deleted" if size < 0 else f"{size} byte{'' if size == 1 else 's'}"
-    fields: dict[str, Any] = {"version": version_text(version), "etag": format_etag(version), "value": what, **merged}
+    fields: CopyReport = {"version": version_text(version), "etag": format_etag(version), "value": what, **merged}
     if size >= 0:  # the prefix may end in the middle of a character
         begin = _UTF8("backslashreplace").decode(prefix, final=size <= _PREFIX_BYTES)
         fields["begins"] = begin + ("..." if size > _PREFIX_BYTES else "")
@@ -182,7 +183,7 @@ def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
         fields["created_ms"] = created_ms
     if size >= 0 and expires_ms:
         fields["expires_ms"] = expires_ms
-    return {"ballot": ballot_text(ballot), **fields} if ballot else fields  # type: ignore[arg-type]
+    return {"ballot": ballot_text(ballot), **fields} if ballot else fields
 
 
 def _operations(body: bytes) -> dict[str, int]:
@@ -197,7 +198,7 @@ def _operations(body: bytes) -> dict[str, int]:
     return dict(sorted(counts.items()))
 
 
-def _describe_join(states: Iterable[ReplicaState]) -> dict[str, Any] | None:
+def _describe_join(states: Iterable[ReplicaState]) -> CopyReport | None:
     """Merge the replicas' CRDT states, and return the EXPLAIN fields that describe the merged value (R87).
 
     Return None if the key holds no CRDT.

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Any, Final
+from typing import Final
 
+from kvclient.wire.admin_replies import UsageReply
 from kvnode.core.acl import READ, User
 from kvnode.server import messages as m
 from kvnode.server.cluster.view import View
@@ -17,7 +18,7 @@ A store is undeclared if it has no settings of its own. The largest are listed, 
 """
 
 
-def report_usage(view: View, usage: StoreUsage, request: m.UsageRequest, user: User | None) -> dict[str, Any]:
+def report_usage(view: View, usage: StoreUsage, request: m.UsageRequest, user: User | None) -> UsageReply:
     """Return the fields of the reply to a `UsageRequest`. They cover only the stores that `user` may read in full."""
 
     def is_shown(store: str) -> bool:

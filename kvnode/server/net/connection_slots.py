@@ -20,10 +20,10 @@ from __future__ import annotations
 from typing import Final
 
 from kvclient.wire import codes
+from kvclient.wire.handshake import PURPOSE_EXTRA, PURPOSE_OPERATOR
 from kvclient.wire.status import SlotStatus
 from kvnode.config import Limits
 from kvnode.config.tables import SPARE_CONNECTIONS
-from kvnode.server.messages import PURPOSE_EXTRA, PURPOSE_OPERATOR
 from kvnode.server.net.connection import SocketLink
 
 SILENT_S: Final = 60.0

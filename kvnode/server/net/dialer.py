@@ -29,15 +29,16 @@ from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
 from statistics import median
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from kvclient.net.addressing.happy_eyeballs import connect_to_any
 from kvclient.net.addressing.resolver import ResolveError, resolve
 from kvclient.wire import codes
+from kvclient.wire.handshake import Greeting, WelcomeFields
 from kvnode.config import Limits
-from kvnode.server.messages import WELCOME_FIELDS, HeartbeatReply, Hello, Message, MessageError, Ping, Pong
+from kvnode.server.messages import HeartbeatReply, Hello, Message, MessageError, Ping, Pong
 from kvnode.server.net.connection import PeerHandler, SocketLink
-from kvnode.server.net.listener import greeting_check, node_fields_check
+from kvnode.server.net.listener import greeting_check
 from kvnode.server.net.timeouts import LinkTicker
 from kvnode.server.runtime import Runtime, TimerHandle
 
@@ -290,10 +291,10 @@ class Dialer:
             peer.is_stale = False
             link.send(Hello(self._handler.hello()))
 
-    def on_greeting(self, link: SocketLink, welcome: dict[str, Any]) -> None:
+    def on_greeting(self, link: SocketLink, fields: Greeting) -> None:
         """Validate a WELCOME and send the first PING. The peer is up once it replies with its time."""
-        greeting_check("WELCOME", welcome, WELCOME_FIELDS)
-        node_fields_check("WELCOME", welcome)
+        welcome = cast(WelcomeFields, fields)
+        greeting_check("WELCOME", welcome, ("time_ms", "restored_ms"), is_node=True)
         link.kind = "node"
         link.greeting = welcome
         refusal = self._handler.accept_welcome(link.index, welcome)

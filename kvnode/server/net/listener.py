@@ -12,23 +12,29 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 from kvclient.wire import codes
 from kvclient.wire.frames import client_frame_bytes_max
+from kvclient.wire.handshake import (
+    FROM_NODE,
+    MIN_RELEASE,
+    PROTOCOL_VERSION,
+    Greeting,
+    HelloFields,
+    WelcomeFields,
+    is_too_old,
+    missing,
+)
 from kvnode.config import Limits
 from kvnode.server.messages import (
-    HELLO_FIELDS,
-    NODE_FIELDS,
-    PROTOCOL_VERSION,
     HeartbeatReply,
     Message,
     MessageError,
     Pong,
     Welcome,
-    check_fields,
     short_repr,
 )
 from kvnode.server.net.buffer_budget import BufferBudget
@@ -40,8 +46,6 @@ from kvnode.server.runtime import Runtime
 _NO_SILENCE_LIMIT: Final = 0.0
 """A client may be idle for any time, unlike a node, which sends heartbeats."""
 _LOG_PERIOD_S: Final = 1.0
-_PORT_MAX: Final = 65_535
-_UINT64_MAX: Final = (1 << 64) - 1
 
 _log = logging.getLogger("kvnode.net.listener")
 
@@ -182,15 +186,11 @@ class Listener:
             self._dropped += oldest.is_open
             oldest.abort(codes.OVERLOADED, "too many pending handshakes; dropped the oldest")
 
-    def on_greeting(self, link: SocketLink, hello: dict[str, Any]) -> None:
+    def on_greeting(self, link: SocketLink, fields: Greeting) -> None:
         """Validate the format of a HELLO and pass it to the handler."""
-        greeting_check("HELLO", hello, HELLO_FIELDS)
-        role = hello["role"]
-        if role not in ("client", "node"):
-            raise MessageError(f'HELLO has role = {short_repr(role)}, expected "client" or "node"')
-        if role == "node":
-            node_fields_check("HELLO", hello)
-        link.kind = role
+        hello = cast(HelloFields, fields)
+        greeting_check("HELLO", hello, ("cluster", "role"), is_node=hello.get("role") == "node")
+        link.kind = hello["role"]
         link.greeting = hello
         self._handler.admit(link, hello, partial(self._finish_handshake, link))
 
@@ -251,7 +251,7 @@ class Listener:
         self._buffers.update_all([link for link in self._ticker.links if link.kind == "client" and not link.is_dormant])
         self.slots.tick()
 
-    def _finish_handshake(self, link: SocketLink, result: dict[str, Any] | Refusal) -> None:
+    def _finish_handshake(self, link: SocketLink, result: WelcomeFields | Refusal) -> None:
         if not link.is_open or link.is_admitted:
             return
         if isinstance(result, Refusal):
@@ -288,29 +288,25 @@ def _describe_bind_error(error: Exception) -> str:
     return f"{getattr(error, 'strerror', None) or error}; give the node another host and port"
 
 
-def greeting_check(kind: str, fields: dict[str, Any], expected: dict[str, type]) -> None:
-    """Raise MessageError unless a HELLO or WELCOME has this node's protocol version and the expected fields."""
-    protocol = fields.get("protocol")
-    if type(protocol) is int and protocol != PROTOCOL_VERSION:
+def greeting_check(kind: str, fields: Greeting, required: Iterable[str], *, is_node: bool) -> None:
+    """Raise MessageError unless a HELLO or WELCOME has a supported version (R137) and the `required` fields.
+
+    The link then ends with PROTOCOL_ERROR. IDENTITY_REJECTED would let one upgraded node stop all the others.
+    """
+    if "protocol" not in fields:
+        raise MessageError(f"{kind} lacks the field 'protocol'")
+    if (protocol := fields["protocol"]) != PROTOCOL_VERSION:
         raise MessageError(
             f"the peer uses protocol {protocol}, this node uses {PROTOCOL_VERSION}; run compatible versions on both"
         )
-    # "protocol" must match, whereas "version" says which optional features the peer has. The oldest peers omit it.
-    check_fields(kind, {"version": 1, **fields}, {"version": int, **expected})
-
-
-def node_fields_check(kind: str, fields: dict[str, Any]) -> None:
-    """Check a node's identity in the `fields` of a handshake, and raise MessageError if it is malformed.
-
-    Its numbers must be unsigned 64-bit integers, and its address must be valid.
-    """
-    check_fields(kind, fields, NODE_FIELDS)
-    for name, expected_type in NODE_FIELDS.items():
-        if expected_type is int and not 0 <= fields[name] <= _UINT64_MAX:
-            raise MessageError(f"{kind} has {name} = {short_repr(fields[name])}, expected a number from 0 to 2^64 - 1")
-    host = fields.get("host", "")
-    port = fields.get("port", 0)
-    if not (type(host) is str and host.isprintable() and type(port) is int and 0 <= port <= _PORT_MAX):
+    if is_too_old(fields):
         raise MessageError(
-            f"{kind} has host = {short_repr(host)} and port = {short_repr(port)}, which is not a valid address"
+            f"node {short_repr(fields.get('name'))} runs a release before {MIN_RELEASE}, so it cannot share a cluster"
+            " with the upgraded nodes; stop all nodes and upgrade them together (docs/how-to/upgrade.md)"
+            if is_node
+            else f"the client is of a release before {MIN_RELEASE}, which the nodes no longer serve; upgrade kvclient"
         )
+    if name := missing(fields, (*required, *(FROM_NODE if is_node else ()))):
+        raise MessageError(f"{kind} lacks the field {name!r}")
+    if is_node and not fields["host"].isprintable():
+        raise MessageError(f"{kind} has host = {short_repr(fields['host'])}, which is not a valid address")

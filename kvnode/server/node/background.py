@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any, cast
 
+from kvclient.wire.admin_replies import CompactionReply
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Config
 from kvnode.server import messages as m
@@ -133,8 +134,12 @@ class BackgroundTasks:
         if message.begin:
             self.compaction.request()
         usage = self.trees.usage()
-        sizes = {"bytes": self._engine.stored_bytes(), "live_bytes": None if usage is None else usage.live_bytes}
-        request.reply(m.Result(request.number, {**self.compaction.stats(), **sizes}))
+        reply: CompactionReply = {
+            **self.compaction.stats(),
+            "bytes": self._engine.stored_bytes(),
+            "live_bytes": None if usage is None else usage.live_bytes,
+        }
+        request.reply(m.Result(request.number, reply))
 
     def _report_usage(self, request: Request, message: m.UsageRequest) -> None:
         user = cast(ClientLink, request.link).user

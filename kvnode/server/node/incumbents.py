@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvclient.wire import codes
+from kvclient.wire.handshake import Greeting
 from kvnode.config import Limits
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.cluster.timings import incumbent_wait_s
@@ -23,9 +24,8 @@ from kvnode.server.net.dialer import Dialer
 from kvnode.server.net.listener import Listener
 from kvnode.server.runtime import Runtime
 
-Fields = dict[str, Any]
 IS_CLONE: Final = "is still running, so this data directory is a copy"
-"""The words by which a clone recognizes its rejection. It has no code of its own, because release 0.5 would retry."""
+"""The words by which a clone recognizes its rejection. Nodes of 0.12 send and match them, so they must stay."""
 
 
 class _Probe(NamedTuple):
@@ -83,7 +83,7 @@ class Incumbents:
             if probe.peer == index:
                 self._finish_soon(link, None)
 
-    def check_inbound(self, fields: Fields) -> Refusal | None:
+    def check_inbound(self, fields: Greeting) -> Refusal | None:
         """Postpone a claimant while the incumbent still sends heartbeats from another address.
 
         This protects an incumbent that this node cannot reach. The refusal is temporary, because nothing proves that
@@ -104,20 +104,20 @@ class Incumbents:
             probe.callback(refusal)
 
 
-def _is_other_process(one: Fields, other: Fields) -> bool:
-    return bool(one["node_id"] == other["node_id"] and one["process"] != other["process"])
+def _is_other_process(one: Greeting, other: Greeting) -> bool:
+    return one["node_id"] == other["node_id"] and one["process"] != other["process"]
 
 
-def _address(fields: Fields) -> tuple[object, object]:
-    return fields.get("host"), fields.get("port")
+def _address(fields: Greeting) -> tuple[str, int]:
+    return fields["host"], fields["port"]
 
 
-def _describe(incumbent: Fields) -> str:
+def _describe(incumbent: Greeting) -> str:
     host, port = _address(incumbent)
     return f"another process of node {incumbent['name']!r}, at {host}:{port},"
 
 
-def _refuse_clone(incumbent: Fields) -> Refusal:
+def _refuse_clone(incumbent: Greeting) -> Refusal:
     return Refusal(
         codes.IDENTITY_REJECTED,
         f"{_describe(incumbent)} {IS_CLONE}; delete the copy, and start a second cluster from a backup with"

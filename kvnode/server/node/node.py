@@ -10,9 +10,10 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, get_args
+from typing import Any, Final, cast, get_args
 
 from kvclient.wire import codes
+from kvclient.wire.handshake import PROTOCOL_VERSION, VERSION, HelloFields, WelcomeFields
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Config, store_tables
 from kvnode.core.load import Load
@@ -504,9 +505,7 @@ class Node:
 
     # -- called by the listener
 
-    def admit(
-        self, link: SocketLink, hello: dict[str, Any], callback: Callable[[dict[str, Any] | Refusal], None]
-    ) -> None:
+    def admit(self, link: SocketLink, hello: HelloFields, callback: Callable[[WelcomeFields | Refusal], None]) -> None:
         """Answer a HELLO through `callback`, with the fields of WELCOME or with a refusal."""
         if why_not := self.authenticator.authenticate(link, hello):
             callback(Refusal(codes.DENIED, why_not))
@@ -517,16 +516,16 @@ class Node:
                 self.on_epoch()
             self._handshakes.admit_node(link, hello, lambda refusal: callback(refusal or self.welcome()))
 
-    def welcome(self) -> dict[str, Any]:
+    def welcome(self) -> WelcomeFields:
         """Return the fields of WELCOME, this node's reply to another node's handshake."""
         return {
-            "protocol": m.PROTOCOL_VERSION,
-            "version": m.VERSION,
+            "protocol": PROTOCOL_VERSION,
+            "version": VERSION,
             "time_ms": self.runtime.clock.wall_ms(),
             "serving": self.admission.is_serving,
             "restored_ms": self.restore_time.time_ms,
             "degraded": self.peers.health.degraded,
-            **self.identities.handshake_fields(),
+            **cast(WelcomeFields, self.identities.handshake_fields()),
         }
 
     def _on_tls_failure(self, link: SocketLink) -> None:
@@ -593,16 +592,16 @@ class Node:
 
     # -- called by the dialer
 
-    def hello(self) -> dict[str, Any]:
+    def hello(self) -> HelloFields:
         """Return the fields of this node's HELLO."""
         return {
-            "protocol": m.PROTOCOL_VERSION,
-            "version": m.VERSION,
+            "protocol": PROTOCOL_VERSION,
+            "version": VERSION,
             "role": "node",
-            **self.identities.handshake_fields(),
+            **cast(HelloFields, self.identities.handshake_fields()),
         }
 
-    def accept_welcome(self, index: int, welcome: dict[str, Any]) -> Refusal | None:
+    def accept_welcome(self, index: int, welcome: WelcomeFields) -> Refusal | None:
         """Return why the WELCOME of node `index` is unacceptable, or None."""
         return self._handshakes.check_welcome(index, welcome)
 

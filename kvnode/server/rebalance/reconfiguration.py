@@ -18,6 +18,7 @@ from math import inf
 from typing import Any, Final
 
 from kvclient.wire import codes
+from kvclient.wire.admin_replies import ChangeReply
 from kvclient.wire.status import DISK_FULL
 from kvclient.wire.values import NO_VERSION, TAG_BYTES, Ballot, content_pack
 from kvnode.core import membership, placement, ring_description
@@ -139,14 +140,14 @@ class Reconfiguration:
         try:
             after = self._next(before, reports, change) if change.what else before
         except ChangeRejected as refusal:
-            stats = {"refused": str(refusal), "is_unchanged": isinstance(refusal, NothingToChange)}
+            stats: ChangeReply = {"refused": str(refusal), "is_unchanged": isinstance(refusal, NothingToChange)}
             request.reply(m.Result(request.number, stats))
             return
         if after is not before and not change.options & m.CHANGE_DRY_RUN:
             request.may_have_effect = True
             failure = yield from self.propose(rpc, after)
             if failure:
-                request.reply(m.Result(request.number, {"refused": failure}))
+                request.reply(m.Result(request.number, ChangeReply(refused=failure)))
                 return
         request.reply(m.Result(request.number, self._describe(after, reports)))
 
@@ -282,7 +283,7 @@ class Reconfiguration:
                 found[candidate.id] = Candidate(candidate, (host, port)), silent_s
         return found
 
-    def _describe(self, epoch: Epoch, reports: Reports) -> dict[str, Any]:
+    def _describe(self, epoch: Epoch, reports: Reports) -> ChangeReply:
         """Return the description of a ring and its progress that the CLI displays."""
         addresses = epoch.addresses if epoch.is_joint else self._addresses(epoch)
         return {

@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple, cast
 import msgpack  # type: ignore[import-untyped]
 
 from kvclient.errors import ConfigError
+from kvclient.wire.admin_replies import ChangeReply, SettingChange
 from kvclient.wire.lock_keys import TOKENS
 from kvclient.wire.stores import MAJORITY_VERSION
 from kvnode.config import DEFAULT_STORE, Limits, store_tables
@@ -199,7 +200,7 @@ class StoreChanges:
         request.may_have_effect = not is_dry
         changes: list[Change] = []
         before = self._view.membership
-        stats: dict[str, Any] = {"has_record": bool(before.stores.tables)}
+        stats: ChangeReply = {"has_record": bool(before.stores.tables)}
         try:
             membership.check_planned_for(before, change.options >> m.CHANGE_IF_EPOCH_SHIFT)
             requested = self._parse(change.ring)
@@ -218,7 +219,12 @@ class StoreChanges:
             stats |= {"refused": str(refusal), "has_no_record": isinstance(refusal, NoRecordYet)}
             stats["is_outdated"] = isinstance(refusal, OutdatedPlan)
         epoch = before if is_dry else self._view.membership
-        stats |= {"epoch": epoch.number, "store_changes": [each._asdict() for each in changes]}
+        stats |= {
+            "epoch": epoch.number,
+            "store_changes": [
+                SettingChange(store=store, key=key, was=was, now=now) for store, key, was, now in changes
+            ],
+        }
         request.reply(m.Result(request.number, stats))
 
     def _parse(self, packed: bytes) -> Tables:

@@ -15,10 +15,11 @@ import json
 import logging
 from collections.abc import Callable
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgpack  # type: ignore[import-untyped]
 
+from kvclient.wire.handshake import Greeting
 from kvclient.wire.status import SettingsStatus
 from kvnode.config import store_tables
 from kvnode.core import store_record
@@ -243,7 +244,7 @@ class StoreFile:
             self._save(self._saved.memory)
             self._on_stores()
 
-    def on_handshake(self, fields: dict[str, Any]) -> None:
+    def on_handshake(self, fields: Greeting) -> None:
         """Switch to the store types in this node's cluster file, if a peer's handshake shows that the peer uses them.
 
         The peer rejects nodes with other store types, so without the switch this node could never connect and propose
@@ -251,12 +252,12 @@ class StoreFile:
         from its own file, at its first start after an upgrade from release 0.3 or older.
         """
         view = self._view
-        if self._loaded is None or fields["epoch"] != view.membership.number or fields.get("placing") == view.digest:
+        if self._loaded is None or fields["epoch"] != view.membership.number or fields["placing"] == view.digest:
             return
         wanted = self._wanted()
         stores = store_record.retyped(view.store_tables, wanted)
         if (
-            fields.get("placing") == view.digest_with(wanted)
+            fields["placing"] == view.digest_with(wanted)
             and set(store_record.tagged(wanted)) == view.tagged  # keys move only behind a decided fence (R163)
             and view.fence.is_drained
             and not any(has_data(self._engine, view.partitions, store) for store in stores)

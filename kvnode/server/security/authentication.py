@@ -12,13 +12,13 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
-from typing import Any
+from typing import Any, cast
 
 from kvclient.net.addressing.tls import certificate_uri, make_uri
 from kvclient.wire.codes import DENIED
+from kvclient.wire.handshake import HelloFields
 from kvnode.config import Config
 from kvnode.core.acl import User, make_user
-from kvnode.server.messages import check_fields
 from kvnode.server.net.connection import SocketLink
 from kvnode.server.security.audit import Anonymous, Audit
 from kvnode.server.security.user_certificates import UserCertificates
@@ -58,7 +58,7 @@ class Authenticator:
         self._by_digest = {digest: user for settings, user in users for digest in settings.token_sha256}
         self.certificates.keep_only(config.users)
 
-    def authenticate(self, link: SocketLink, hello: dict[str, Any]) -> str:
+    def authenticate(self, link: SocketLink, hello: HelloFields) -> str:
         """Authenticate a HELLO, and return the reason for rejecting it or "" on success.
 
         On success, `link.user` is set for a client.
@@ -68,7 +68,6 @@ class Authenticator:
             if hello["role"] == "node":
                 self._check_node(link, hello["name"])
             else:
-                check_fields("HELLO", {"token": "", **hello}, {"token": str})
                 hello["token"] = hash_token(hello.get("token", ""))  # keep only the hash of the token from here on
                 self._identify(link)
         except DeniedError as denied:
@@ -117,7 +116,7 @@ class Authenticator:
     def _identify(self, link: SocketLink) -> None:
         """Authenticate a client and set `link.user`, which is None (unrestricted) if authentication is disabled."""
         uri = certificate_uri(link.certificate)
-        digest = link.greeting["token"]
+        digest = cast(HelloFields, link.greeting)["token"]
         link.user = self._user(uri, digest, link.is_tls) if self._requires_user else None
 
     def _user(self, uri: str, digest: str, is_tls: bool) -> User:

@@ -15,6 +15,7 @@ from typing import Any
 from kvclient import KvError
 from kvclient.internal import Table
 from kvclient.wire import client_messages as m
+from kvclient.wire.admin_replies import ChangeReply
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Config, NodeConfig, store_tables
 from kvnode.config.security import users_digest
@@ -47,9 +48,7 @@ class InEffect:
         return used == {users_digest(config.users)}
 
 
-def from_replies(
-    copy: Config, nodes: Sequence[NodeStatus], table: Table | None, ring: Mapping[str, Any] | None
-) -> InEffect:
+def from_replies(copy: Config, nodes: Sequence[NodeStatus], table: Table | None, ring: ChangeReply | None) -> InEffect:
     """Combine the supervisor's `copy` with the nodes' statuses, a routing table and a description of the ring."""
     if table is None or ring is None:
         return InEffect(copy, unknown="no node serves")

@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
 from kvclient import ConfigError, KvError
 from kvclient.wire import client_messages as m
+from kvclient.wire.admin_replies import ChangeReply
 from kvnode import config as configuration
 from kvnode.local import statefile
 from kvnode.local.plan import DEFAULT_CONFIG, DEFAULT_DATA_DIR
@@ -23,7 +24,7 @@ from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import addresses, output
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
-from kvnode.tools.cli.ring import QUERY, REFUSED, START_S, ChangeRequest, ChangeRunner, Stats, change_options
+from kvnode.tools.cli.ring import QUERY, REFUSED, START_S, ChangeRequest, ChangeRunner, change_options
 from kvnode.util import shell
 
 if TYPE_CHECKING:
@@ -194,7 +195,7 @@ class ApplyRunner(ChangeRunner):
         else:
             self.run(*new_nodes)
 
-    def _check_cluster(self, ring: Stats) -> Stats | None:
+    def _check_cluster(self, ring: ChangeReply) -> ChangeReply | None:
         """Warn if the file seems to describe another cluster than the selected one, or exit if it would change it.
 
         Such a file may well match, for example if a test cluster was started from it on free ports. The result is then
@@ -218,7 +219,7 @@ class ApplyRunner(ChangeRunner):
         output.notice(f"warning: {problem}")
         return unchanged
 
-    def _unchanged_reply(self) -> Stats | None:
+    def _unchanged_reply(self) -> ChangeReply | None:
         """Return the reply to a dry run if the file changes neither the ring nor the store settings, or else None."""
         ring = self._ask(self._request, m.CHANGE_DRY_RUN)
         if not ring.get("is_unchanged"):
@@ -226,7 +227,7 @@ class ApplyRunner(ChangeRunner):
         stores = self._send_stores(dry_run=True)
         return None if stores.changes or stores.refused else ring
 
-    def _check_names(self, ring: Stats) -> None:
+    def _check_names(self, ring: ChangeReply) -> None:
         """Exit if the file gives a member another id. That would start a new node on an address in use."""
         from kvnode.tools.admin import pending_edits
 
@@ -235,7 +236,7 @@ class ApplyRunner(ChangeRunner):
             self.refusal = pending_edits.describe_renames(old_names)
             self._reject({"refused": self.refusal})
 
-    def _reject(self, stats: Stats) -> NoReturn:
+    def _reject(self, stats: ChangeReply) -> NoReturn:
         if not stats.get("is_unchanged"):
             super()._reject(stats)
         if self._shown is not None:  # the ring was to change too, and the store settings are still to be applied
@@ -283,10 +284,10 @@ class ApplyRunner(ChangeRunner):
         refuses = self._config.undeclared_stores == "refuse"
         self._warn(consequences.of_settings(planned.changes, self._tables, sizes, refuses_undeclared=refuses))
 
-    def _store_settings(self) -> list[tuple[str, Stats]]:
+    def _store_settings(self) -> list[tuple[str, Mapping[str, Any]]]:
         return [*super()._store_settings(), *self._fields.items()]
 
-    def _show(self, before: Stats, planned: Stats) -> None:
+    def _show(self, before: ChangeReply, planned: ChangeReply) -> None:
         from kvnode.core.store_record import Change
         from kvnode.tools.admin import consequences
 
@@ -330,7 +331,7 @@ class ApplyRunner(ChangeRunner):
     def _listed_nodes(self) -> Sequence[NodeConfig]:
         return self._config.nodes
 
-    def _print_outcome(self, begun: Stats, ended: Stats) -> None:
+    def _print_outcome(self, begun: ChangeReply, ended: ChangeReply) -> None:
         if self._deferred and not any(self._must_wait(change, ended) for change in self._deferred):
             self._deferred = []
             self._apply_stores()
@@ -344,7 +345,7 @@ class ApplyRunner(ChangeRunner):
             self._apply_stores(is_final=True)
         self._print_result("" if self._dry_run else f"the store settings now match {self._request.node}")
 
-    def _begin(self, before: Stats) -> Stats:
+    def _begin(self, before: ChangeReply) -> ChangeReply:
         if self._shown is not None:
             self._check_ring(before)
             self._deferred = [change for change in self._shown.changes if self._must_wait(change, before)]
@@ -354,7 +355,7 @@ class ApplyRunner(ChangeRunner):
             self._follow(self._ask(QUERY))  # the ring cannot change before the nodes have cleaned up
         return super()._begin(before)
 
-    def _must_wait(self, change: Change, ring: Stats) -> bool:
+    def _must_wait(self, change: Change, ring: ChangeReply) -> bool:
         """Return whether `change` sets the W or R of a store that has more replicas in `ring` than in the file."""
         store = self._config.stores.get(change.store)
         replicas = _replicas(ring, change.store)
@@ -405,5 +406,5 @@ class ApplyRunner(ChangeRunner):
         )
 
 
-def _replicas(ring: Stats, store: str) -> int:
+def _replicas(ring: ChangeReply, store: str) -> int:
     return int(ring["stores"].get(store, ring["stores"]["default"])[0])

@@ -10,8 +10,9 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
 from itertools import count
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
+from kvclient.wire.admin_replies import ChangeReply
 from kvnode.server import messages as m
 from kvnode.tools.admin import probe
 from kvnode.tools.admin.probe import ProbeError
@@ -21,8 +22,6 @@ CHANGE_S: Final = 120.0
 """Timeout for a membership change. It applies with or without concurrent faults, which end much sooner."""
 _REQUEST_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.2
-
-Stats = dict[str, Any]
 
 
 class Change(NamedTuple):
@@ -34,23 +33,23 @@ class Change(NamedTuple):
     new_id: str = ""
     """The id of the node that must be a member afterwards, or "" if a node only leaves."""
 
-    def has_happened(self, ring: Stats) -> bool:
+    def has_happened(self, ring: ChangeReply) -> bool:
         """Return whether the given ring, which must not be joint, reflects this change."""
         nodes = {node["id"]: node["name"] for node in ring["nodes"]}
         return self.new_id in nodes if self.new_id else self.node not in nodes.values()
 
 
-def latest(rings: Iterable[Stats | None]) -> Stats | None:
+def latest(rings: Iterable[ChangeReply | None]) -> ChangeReply | None:
     """Return the ring status with the highest epoch, or None if no node responded."""
     return max((ring for ring in rings if ring), key=lambda ring: int(ring["epoch"]), default=None)
 
 
-def members(ring: Stats) -> dict[str, str]:
+def members(ring: ChangeReply) -> dict[str, str]:
     """Return the addresses of a ring's nodes by name, including joining and leaving nodes but not dead ones."""
     return {node["name"]: node["address"] for node in ring["nodes"] if node["state"] != "dead"}
 
 
-def unsettled(ring: Stats | None) -> list[str]:
+def unsettled(ring: ChangeReply | None) -> list[str]:
     """Return the reasons why a membership change is incomplete, or an empty list if it is complete."""
     if ring is None:
         return ["no node reported its ring"]
@@ -68,7 +67,7 @@ def free_name(names: Sequence[str]) -> str:
     return next(name for number in count(1) if (name := f"n{number}") not in names)
 
 
-async def fetch_ring(cluster: ChaosCluster) -> Stats | None:
+async def fetch_ring(cluster: ChaosCluster) -> ChangeReply | None:
     """Fetch the latest ring status and update the cluster's node list from it. Return None if no node responds."""
     requests = [
         _request(cluster, host, port, m.ChangeMembership(1, "", "", "", 0, b"")) for host, port in cluster.hosts
@@ -79,10 +78,11 @@ async def fetch_ring(cluster: ChaosCluster) -> Stats | None:
     return ring
 
 
-async def _request(cluster: ChaosCluster, host: str, port: int, change: m.ChangeMembership) -> Stats | None:
+async def _request(cluster: ChaosCluster, host: str, port: int, change: m.ChangeMembership) -> ChangeReply | None:
     try:
-        return dict(
-            (await probe.request(host, port, cluster.config.cluster_name, change, _REQUEST_TIMEOUT_S)).message.stats
+        return cast(
+            ChangeReply,
+            (await probe.request(host, port, cluster.config.cluster_name, change, _REQUEST_TIMEOUT_S)).message.stats,
         )
     except ProbeError:
         return None

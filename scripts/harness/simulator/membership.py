@@ -124,7 +124,7 @@ class Operator:
             link = self._world.loop.current.rng.choice(links)
             request: Any = m.ChangeMembership(0, what, host.name, "", 0, ring)
             reply = await link.send_request(request, self._world.loop.now_s + REPLY_TIMEOUT_S)
-            self.last_response = reply.stats if isinstance(reply, m.Result) else {"reply": repr(reply)}
+            self.last_response = dict(reply.stats) if isinstance(reply, m.Result) else {"reply": repr(reply)}
 
 
 def _latest(world: SimWorld) -> Epoch:

@@ -13,6 +13,7 @@ from cluster import surface
 from simulation.small import CONFIG, inside, serving
 
 import kvclient
+from kvclient.wire.handshake import VERSION
 from kvclient.wire.stores import NOT_INHERITED
 from kvnode.config import StoreConfig, parse, schema, store_tables
 from kvnode.config.descriptions import describe
@@ -31,7 +32,7 @@ def test_a_setting_that_no_release_has_states_the_current_version(heading):
     released = surface.recorded()
     for key, (_, spec) in schema.table_fields(TABLES[heading]).items():
         is_released = f"setting {heading} {key}" in released
-        assert is_released or spec.since == m.VERSION, f"declare {key} with since={m.VERSION}"
+        assert is_released or spec.since == VERSION, f"declare {key} with since={VERSION}"
 
 
 def test_a_setting_without_a_description_is_named():
@@ -53,7 +54,7 @@ def test_the_client_and_core_know_which_settings_are_not_inherited():
 def new_ttl(monkeypatch):
     """Treat `ttl` as a setting that the running nodes do not know yet."""
     field, spec = schema.table_fields(StoreConfig)["ttl"]
-    monkeypatch.setattr(field, "metadata", {schema._SPEC: replace(spec, since=m.VERSION + 1)})
+    monkeypatch.setattr(field, "metadata", {schema._SPEC: replace(spec, since=VERSION + 1)})
     monkeypatch.setitem(store_tables.OMITTED, "ttl", 0)
 
 

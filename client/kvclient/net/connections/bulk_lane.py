@@ -14,7 +14,7 @@ from kvclient.net.connections.connection import NodeConnection
 from kvclient.net.connections.liveness import SUSPECT_TICKS
 from kvclient.net.connections.replies import ClientRequest
 from kvclient.wire import codes
-from kvclient.wire.client_messages import PURPOSE_EXTRA
+from kvclient.wire.handshake import PURPOSE_EXTRA
 
 IDLE_TICKS: Final = 120
 RETRY_S: Final = 10.0

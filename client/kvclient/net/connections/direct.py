@@ -31,6 +31,7 @@ from kvclient.net.connections.replies import LOST, UNSENT, ClientRequest, Pendin
 from kvclient.net.connections.welcome import hello
 from kvclient.runtime import monotonic_s
 from kvclient.wire import client_messages as m
+from kvclient.wire.handshake import PURPOSE_EXTRA
 from kvclient.wire.write_flags import is_convertible
 
 CONNECTIONS_MAX: Final = 8
@@ -241,7 +242,7 @@ class DirectPool:
 
         def on_connected() -> None:
             self._loop.remove_writer(connection.descriptor)
-            connection.greet(hello(self._cluster, {**self._credentials.hello_fields, "purpose": m.PURPOSE_EXTRA}))
+            connection.greet(hello(self._cluster, {**self._credentials.hello_fields, "purpose": PURPOSE_EXTRA}))
             self._loop.add_reader(connection.descriptor, on_readable)
 
         def on_readable() -> None:
@@ -250,7 +251,7 @@ class DirectPool:
             if welcome is None and not connection.is_broken:
                 return
             self._unwatch(connection)
-            if welcome is None or any(welcome.get(name) != link.welcomed.result()[name] for name in _IDENTITY):
+            if welcome is None or any(welcome.get(name) != link.welcomed.result().get(name) for name in _IDENTITY):
                 connection.close()
                 node.not_before_s = monotonic_s() + RETRY_S
                 return

@@ -23,6 +23,7 @@ from kvclient.net.connections.replies import LOST, UNSENT, Reply
 from kvclient.runtime import monotonic_s
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes, frames
+from kvclient.wire.handshake import WelcomeFields
 
 _RECEIVE_BYTES: Final = 64 * 1024
 _RECEIVES_MAX: Final = 256
@@ -73,7 +74,7 @@ class DirectConnection(asyncio.Protocol):
 
     def __init__(self, peer: tuple[Any, ...], credentials: Credentials) -> None:
         """Start connecting to the socket address `peer`. Raises OSError or ConfigError."""
-        self.welcome: dict[str, Any] | None = None
+        self.welcome: WelcomeFields | None = None
         self.on_contended: Callable[[bytes], None] | None = None
         self.deferred_ms = 0
         """The wait that the node has announced for the current request, or 0."""

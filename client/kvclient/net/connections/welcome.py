@@ -3,42 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import cast
 
-from kvclient.wire import client_messages as m
-
-
-def hello(cluster: str, credentials: Mapping[str, str]) -> m.Hello:
-    """Return the HELLO with which a client connects to the cluster of this name."""
-    fields = {"protocol": m.PROTOCOL_VERSION, "cluster": cluster, "role": "client", "version": m.VERSION}
-    return m.Hello({**fields, **credentials})
+from kvclient.wire import handshake
+from kvclient.wire.client_messages import Hello
+from kvclient.wire.handshake import MIN_RELEASE, PROTOCOL_VERSION, VERSION, ClientLimits, HelloFields, WelcomeFields
 
 
-def check_welcome(stats: dict[str, Any], cluster: str) -> None:
-    """Validate the fields `stats` of a node's handshake reply. Raises KeyError with the name of an invalid field.
+def hello(cluster: str, others: Mapping[str, str]) -> Hello:
+    """Return the HELLO with which a client connects to the cluster of this name. `others` has its optional fields."""
+    fields = {"protocol": PROTOCOL_VERSION, "cluster": cluster, "role": "client", "version": VERSION, **others}
+    return Hello(cast(HelloFields, fields))
+
+
+def why_unusable(welcome: WelcomeFields, cluster: str) -> str:
+    """Return why a client cannot use the node that has sent `welcome`, or "" if it can.
 
     The node must belong to the cluster named `cluster`, unless that name is empty.
     """
-    expected = {
-        **m.WELCOME_FIELDS,
-        "nodes": list,
-        "partitions": int,
-        "preference": list,
-        "stores": dict,
-        "limits": dict,
-        "serving": bool,
-    }
-    for name, kind in expected.items():
-        if type(stats.get(name)) is not kind:
-            raise KeyError(name)
-    if type(stats.get("version", 1)) is not int:
-        raise KeyError("version")
-    if type(ids := stats.get("node_ids", [])) is not list or any(type(each) is not int for each in ids):
-        raise KeyError("node_ids")
-    if stats["protocol"] != m.PROTOCOL_VERSION:
-        raise KeyError(f"protocol: the node uses {stats['protocol']}, this client uses {m.PROTOCOL_VERSION}")
-    if cluster and stats["cluster"] != cluster:
-        raise KeyError(f"cluster: it is {stats['cluster']!r:.80}, not {cluster!r:.80}")
-    for name in ("value_bytes_max", "timeout_s", "timeout_s_max", "link_requests_max", "scan_page_max"):
-        if type(stats["limits"].get(name)) not in (int, float):
-            raise KeyError(f"limits.{name}")
+    if (protocol := welcome.get("protocol")) != PROTOCOL_VERSION:
+        return f"it uses protocol {protocol}, but this client uses {PROTOCOL_VERSION}"
+    if handshake.is_too_old(welcome):
+        return (
+            f"it runs a release before {MIN_RELEASE}; upgrade the nodes (docs/how-to/upgrade.md), and until then use"
+            " the client and the commands of their release"
+        )
+    lacking = handshake.missing(welcome, handshake.FOR_CLIENT)
+    if lacking := lacking or handshake.missing(welcome["limits"], ClientLimits.__annotations__):
+        return f"its WELCOME lacks the field {lacking!r}"
+    if cluster and welcome["cluster"] != cluster:
+        return f"its cluster is {welcome['cluster']!r:.80}, not {cluster!r:.80}"
+    return ""

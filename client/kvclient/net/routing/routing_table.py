@@ -12,6 +12,7 @@ from kvclient.errors import NotConnected
 from kvclient.net.addressing.addresses import Address
 from kvclient.net.routing.scan_plans import ScanPlans
 from kvclient.options import StoreSettings, parse_settings
+from kvclient.wire.handshake import WelcomeFields
 from kvclient.wire.stores import NOT_INHERITED
 from kvclient.wire.values import name_hash, tag_name
 
@@ -19,7 +20,7 @@ from kvclient.wire.values import name_hash, tag_name
 class Table:
     """The cluster's routing table, limits and store settings, from one WELCOME. Treat it as immutable."""
 
-    def __init__(self, welcome: Mapping[str, Any], era: int = 0) -> None:
+    def __init__(self, welcome: WelcomeFields, era: int = 0) -> None:
         """Build the routing table from a node's handshake reply. Raises NotConnected if its fields are inconsistent."""
         limits = welcome["limits"]
         self.cluster: str = welcome["cluster"]
@@ -38,20 +39,20 @@ class Table:
         self.max_offset_s: float = limits["max_offset_ms"] / 1000
         self.scan_page_max: int = limits["scan_page_max"]
         try:
-            self.names = tuple(str(name) for name, _, _ in welcome["nodes"])
-            self.addresses = tuple(Address(str(host), int(port)) for _, host, port in welcome["nodes"])
+            self.names = tuple(name for name, _, _ in welcome["nodes"])
+            self.addresses = tuple(Address(host, port) for _, host, port in welcome["nodes"])
             self.zones: Mapping[str, str] = welcome["zones"]
             """Each node's zone, by name."""
             distinct: dict[tuple[int, ...], tuple[int, ...]] = {}
             self.preference = [distinct.setdefault(order, order) for order in map(tuple, welcome["preference"])]
             self.orders = tuple(distinct)
             """The distinct entries of `preference`. A small cluster has few, and its partitions share them."""
-            self._dead_ranks = [tuple(map(int, ranks)) for ranks in welcome.get("dead_ranks", ())]
+            self._dead_ranks = [tuple(ranks) for ranks in welcome.get("dead_ranks", ())]
             self.has_dead_nodes = bool(self._dead_ranks)
             fits = set(range(len(self.names))).issuperset(chain.from_iterable(self.orders))
             self.store_fields: Mapping[str, Mapping[str, Any]] = welcome["stores"]
             """All settings of each store as the node sent them, including those that only nodes use."""
-            self.added_stores: frozenset[str] = frozenset(welcome.get("added_stores", ()))
+            self.added_stores: frozenset[str] = frozenset(welcome["added_stores"])
             """The stores that were added by a change of the cluster's store settings (R120)."""
             self._stores = {name: parse_settings(stats) for name, stats in welcome["stores"].items()}
         except (TypeError, ValueError, AttributeError) as error:

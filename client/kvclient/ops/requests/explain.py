@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, cast
 
 from kvclient import tasks
 from kvclient.consistency import ReadPlan
@@ -21,6 +21,7 @@ from kvclient.ops.requests.call import send
 from kvclient.ops.requests.connection_checks import ask
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.retry import make_error
+from kvclient.wire.admin_replies import ExplainReply, ReplicaReport
 from kvclient.wire.client_messages import GET_HEADER, Explain, Get, ItemReply, Result
 from kvclient.wire.values import Version, body_version
 
@@ -49,7 +50,7 @@ async def query_nodes(
     failures = {name: "no connection" for name in names if name not in links}
     for (name, link), got in zip(links.items(), answers, strict=True):
         if isinstance(got, Result):
-            replies[name] = got.stats
+            replies[name] = dict(got.stats)
         elif isinstance(error := make_error(link, got), AccessDenied):
             raise error
         else:
@@ -67,7 +68,8 @@ async def explain_key(
     partition = table.partition(name)
     owners = [table.names[index] for index in table.preference[partition]][: table.settings(store).replicas]
     until_s = min(deadline_s, pool.loop.time() + REPLY_TIMEOUT_S)
-    replies, failures = await query_nodes(pool, owners, lambda: Explain(0, name), until_s)
+    answers, failures = await query_nodes(pool, owners, lambda: Explain(0, name), until_s)
+    replies = cast(Mapping[str, ExplainReply], answers)
     routed = [pool.router.pick(name), *pool.router.replicas(name)]
     usable = [link.name for link in routed if link is not None and link.name in replies]
     return {
@@ -102,12 +104,12 @@ async def peek(context: ClientContext, name: bytes, timeout_s: float) -> bytes:
     return (await read.resume(context, get, deadline_s, newest, first, Version(b""))).body
 
 
-def _combine(owners: Iterable[str], replies: Mapping[str, Stats], failures: Mapping[str, str]) -> Stats:
+def _combine(owners: Iterable[str], replies: Mapping[str, ExplainReply], failures: Mapping[str, str]) -> Stats:
     """Combine the nodes' `replies` into a report of each replica's state, and of whether the replicas agree.
 
     A replica's state comes from its own reply if there is one, and otherwise from another replica's reply.
     """
-    replicas = []
+    replicas: list[ReplicaReport] = []
     for owner in owners:
         sources = [*([replies[owner]] if owner in replies else []), *replies.values()]
         reports = (replica for stats in sources for replica in stats["replicas"] if replica["node"] == owner)
@@ -118,7 +120,7 @@ def _combine(owners: Iterable[str], replies: Mapping[str, Stats], failures: Mapp
     return {"replicas": replicas, "agree": not differ and len(known) == len(replicas), "differ": differ}
 
 
-def _eventual_read(usable: list[str], replies: Mapping[str, Stats], r: int) -> Stats:
+def _eventual_read(usable: list[str], replies: Mapping[str, ExplainReply], r: int) -> Stats:
     """Report the `replicas` that a read with this `r` could consult, beginning with its coordinator."""
     choices = [
         [by, *(each["node"] for each in replies[by]["replicas"] if "error" not in each and each["node"] != by)]
@@ -127,12 +129,12 @@ def _eventual_read(usable: list[str], replies: Mapping[str, Stats], r: int) -> S
     return {"r": r, "replicas": max(choices, key=lambda reached: min(r, len(reached)), default=[])}
 
 
-def _reads(usable: list[str], replies: Mapping[str, Stats]) -> Stats:
+def _reads(usable: list[str], replies: Mapping[str, ExplainReply]) -> Stats:
     """Report which node would serve a strong read now, and which would serve an eventual read.
 
     Each read goes to the first node in routing order that can serve it.
     """
-    verdicts = [(owner, str(replies[owner]["strong_read"])) for owner in usable]
+    verdicts = [(owner, replies[owner]["strong_read"]) for owner in usable]
     able = [found for found in verdicts if not found[1].startswith(_REFUSED)]
     by, strong = (able or verdicts or [("", f"{_REFUSED}: no replica replied")])[0]
     return {
@@ -140,5 +142,5 @@ def _reads(usable: list[str], replies: Mapping[str, Stats]) -> Stats:
         "strong_read_by": by if able else "",
         "eventual_read_by": usable[0] if usable else "",
         "together": replies[by].get("together") if by else None,
-        **{name: replies[by][name] for name in ("held_by", "owes") if by and name in replies[by]},
+        **{name: replies[by].get(name) for name in ("held_by", "owes") if by and name in replies[by]},
     }

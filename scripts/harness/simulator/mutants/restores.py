@@ -8,6 +8,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from kvclient.wire.handshake import Greeting
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.node.handshakes import Handshakes
 from kvnode.server.storage.data_dir import DataDirectory, read_identity
@@ -24,7 +25,7 @@ def founder_without_a_backup_is_accepted(patch: Patcher) -> None:
     """Compare the backups only if both nodes name one."""
     check = Identities.check_handshake
 
-    def lenient(identities: Any, fields: dict[str, Any], expected_name: str = "") -> Any:
+    def lenient(identities: Any, fields: Greeting, expected_name: str = "") -> Any:
         if not (fields.get("restored_from") and identities.restored_from):
             fields = {**fields, "placing": identities._placing()}
         return check(identities, fields, expected_name)
@@ -39,7 +40,7 @@ def backups_are_compared_in_every_epoch(patch: Patcher) -> None:
 def restored_node_drops_its_host_labels(patch: Patcher) -> None:
     follow = Handshakes.follow_older_placement
 
-    def as_if_empty(handshakes: Any, peer: dict[str, Any]) -> bool:
+    def as_if_empty(handshakes: Any, peer: Greeting) -> bool:
         with Patcher() as now:
             now.setattr(handshakes._identities, "restored_from", "")
             return follow(handshakes, peer)

@@ -1,4 +1,4 @@
-"""Every message type has exactly one shape, and anything else is rejected."""
+"""Every message type has one shape, which a later release may extend at its end. Anything else is rejected."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from kvclient.wire.frames import Decoder, FrameError, encode
 from kvclient.wire.values import Version
 from kvnode.server import messages as m
-from kvnode.server.messages import HELLO_FIELDS, MessageError, check_fields
 
 LIMIT = 1 << 20
 KINDS = (*m.HANDSHAKES, *m.HEARTBEATS, *m.CLIENT_REQUESTS, *m.CLIENT_REPLIES, *m.BETWEEN_NODES)
@@ -29,6 +28,9 @@ SAMPLES: dict[Any, Any] = {
     list[Version]: [b"b"],
 }
 SPECIAL: dict[tuple[type[m.Message], str], Any] = {
+    (m.Hello, "fields"): {"protocol": 1},
+    (m.Welcome, "fields"): {"protocol": 1},
+    (m.Result, "stats"): {"a": 1},
     (m.Page, "rows"): [["k", b"body"]],
     (m.CountedInPart, "undecided"): [["k", b"header"]],
     (m.SnapshotPage, "rows"): [[b"key", b"ballot", b"body", b"", b"", 0]],
@@ -72,9 +74,9 @@ def test_every_message_is_encoded_as_an_array_of_its_tag_and_fields(kind: type[m
 
 @pytest.mark.sampled(33)
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_every_message_rejects_missing_extra_and_mistyped_fields(kind: type[m.Message]) -> None:
+def test_every_message_rejects_missing_and_mistyped_fields(kind: type[m.Message]) -> None:
     good = sample(kind)
-    bad = [good[: -1 - len(kind.__struct_defaults__)], [*good, 1], [*good, None]]
+    bad = [good[: -1 - len(kind.__struct_defaults__)]]
     for at in range(1, len(good)):
         bad += [[*good[:at], wrong, *good[at + 1 :]] for wrong in WRONG if type(wrong) is not type(good[at])]
         if isinstance(good[at], list):
@@ -115,7 +117,7 @@ def test_values_that_are_not_messages_are_rejected(message: Any) -> None:
 def test_the_error_stays_short_however_large_the_message() -> None:
     for huge in (
         [b"x" * 500_000],
-        [15, *[1] * 100_000],
+        [15, [1] * 100_000],
         ["x" * 500_000, 1],
         [[[1]] * 100_000],
         [24, 1, "x" * 99_999],
@@ -135,7 +137,8 @@ def test_any_input_yields_a_message_or_a_frame_error(message: list[Any]) -> None
         ((got,),) = list(Decoder(LIMIT, READ).feed(framed([message])))
     except FrameError:
         return
-    assert encode([got], LIMIT) == framed([message])
+    known = 1 + len(got.__struct_fields__)
+    assert msgpack.unpackb(encode([got], LIMIT)[4:])[0][: len(message)] == message[:known]
 
 
 def test_list_lengths_are_accepted_up_to_their_limit() -> None:
@@ -150,20 +153,36 @@ def test_list_lengths_are_accepted_up_to_their_limit() -> None:
             list(Decoder(LIMIT, READ).feed(encode([kind(*head, [field] * (count + 1))], LIMIT)))
 
 
-HELLO: dict[str, Any] = {"protocol": 1, "cluster": "c", "role": "client"}
+@pytest.mark.sampled(24)
+@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
+def test_every_message_skips_the_trailing_fields_of_a_later_release(kind: type[m.Message]) -> None:
+    """R177."""
+    assert received([*sample(kind), 1, {"new": [None]}]) == received(sample(kind))
 
 
-def test_hello_may_have_unknown_fields() -> None:
-    check_fields("HELLO", {**HELLO, "colour": "blue"}, HELLO_FIELDS)
+def test_a_nested_message_skips_trailing_fields_too() -> None:
+    for kind in (m.Forward, m.ForwardReply):
+        *head, inner = sample(kind)
+        assert received([*head, [*inner, "new"]]) == received(sample(kind))
+    good = sample(m.GenerationUpdate)
+    at = 1 + m.GenerationUpdate.__struct_fields__.index("budgets")
+    assert received([*good[:at], [[*good[at][0], "new"]], *good[at + 1 :]]) == received(good)
 
 
-@pytest.mark.parametrize("name", sorted(HELLO))
-def test_a_missing_hello_field_is_named_in_the_error(name: str) -> None:
-    with pytest.raises(MessageError, match=f"HELLO lacks the field '{name}'"):
-        check_fields("HELLO", {key: value for key, value in HELLO.items() if key != name}, HELLO_FIELDS)
+def test_a_skipped_field_cannot_exhaust_the_stack() -> None:
+    payload = msgpack.packb([[15, 1, None]])[:-1] + b"\x91" * 500_000 + b"\xc0"
+    with pytest.raises(FrameError, match="is not msgpack"):
+        list(Decoder(LIMIT, READ).feed(len(payload).to_bytes(4, "big") + payload))
+
+
+def test_a_handshake_loses_only_its_unknown_fields() -> None:
+    assert received([0, {"protocol": 1, "colour": "blue", "role": "client"}]).fields == {
+        "protocol": 1,
+        "role": "client",
+    }
 
 
 @pytest.mark.parametrize(("name", "value"), [("protocol", "1"), ("protocol", True), ("cluster", b"c"), ("role", None)])
-def test_a_mistyped_hello_field_is_reported_with_name_value_and_type(name: str, value: Any) -> None:
-    with pytest.raises(MessageError, match=f"HELLO has {name} = .*, expected (int|str)"):
-        check_fields("HELLO", {**HELLO, name: value}, HELLO_FIELDS)
+def test_a_mistyped_field_of_a_handshake_is_named_in_the_error(name: str, value: Any) -> None:
+    with pytest.raises(FrameError, match=name):
+        list(Decoder(LIMIT, READ).feed(framed([[0, {name: value}]])))

@@ -13,20 +13,25 @@ from unit.fakes import ManualClock, ManualTimers, manual_runtime
 
 from kvclient.net.addressing.tls import Channel
 from kvclient.wire.frames import Decoder, encode
+from kvclient.wire.handshake import PROTOCOL_VERSION, VERSION
 from kvnode.config import Limits, local
 from kvnode.local.plan import free_ports
 from kvnode.server import messages as m
 from kvnode.server.coordinator.scheduling.fair_queue import FairQueue
-from kvnode.server.messages import PROTOCOL_VERSION, Hello, MessageError, Welcome
+from kvnode.server.messages import Hello, MessageError, Welcome
 from kvnode.server.net.connection import Refusal, SocketLink
 from kvnode.server.net.listener import Listener
 from kvnode.server.security.credentials import Credentials
 from kvnode.testing.simulation.plaintext import PlaintextCredentials
 
-NODE = {"name": "n2", "node_id": 2, "incarnation": 1, "process": 9, "epoch": 1, "found": 3, "age": 4}
-CLIENT_HELLO: dict[str, Any] = {"protocol": PROTOCOL_VERSION, "cluster": "", "role": "client"}
-NODE_HELLO: dict[str, Any] = {"protocol": PROTOCOL_VERSION, "cluster": "c", "role": "node", **NODE}
-WELCOME_FIELDS: dict[str, Any] = {"protocol": PROTOCOL_VERSION, "cluster": "c", "time_ms": 5, **NODE, "name": "n1"}
+NODE = {
+    "name": "n2", "host": "h", "port": 1, "zone": "", "weight": 1.0, "node_id": 2, "incarnation": 1, "process": 9,
+    "epoch": 1, "found": 3, "age": 4, "placing": 5, "types": 6, "restored_from": "", "node_ids": [2], "bound": None,
+}  # fmt: skip
+_VERSIONS = {"protocol": PROTOCOL_VERSION, "version": VERSION}
+CLIENT_HELLO: Any = {**_VERSIONS, "cluster": "", "role": "client"}
+NODE_HELLO: Any = {**_VERSIONS, "cluster": "c", "role": "node", **NODE}
+WELCOME_FIELDS: Any = {**_VERSIONS, "cluster": "c", "time_ms": 5, "restored_ms": 0, **NODE, "name": "n1"}
 BIG = 1 << 26
 
 

@@ -26,18 +26,10 @@ from unit.server.net.harness import (
     run_until,
 )
 
+from kvclient.wire.handshake import MIN_VERSION, PROTOCOL_VERSION
 from kvnode.config import Limits
 from kvnode.local.plan import free_ports
-from kvnode.server.messages import (
-    PROTOCOL_VERSION,
-    Accepted,
-    Goodbye,
-    HeartbeatReply,
-    Hello,
-    PrepareInReserve,
-    Status,
-    Welcome,
-)
+from kvnode.server.messages import Accepted, Goodbye, HeartbeatReply, Hello, PrepareInReserve, Status, Welcome
 from kvnode.server.net.connection import Refusal, SocketLink
 from kvnode.server.net.dialer import Dialer
 
@@ -510,8 +502,9 @@ async def test_welcome_rejected_by_the_handler_gets_a_goodbye_with_the_reason() 
     [
         ({**WELCOME_FIELDS, "protocol": PROTOCOL_VERSION + 1}, "uses protocol 2, this node uses 1"),
         ({}, "WELCOME lacks the field 'protocol'"),
-        ({**WELCOME_FIELDS, "time_ms": "now"}, "WELCOME has time_ms = 'now', expected int"),
-        ({**WELCOME_FIELDS, "epoch": -5}, "WELCOME has epoch = -5"),
+        ({**WELCOME_FIELDS, "time_ms": "now"}, "got `str` - at `$[0][1].time_ms`"),
+        ({**WELCOME_FIELDS, "epoch": -5}, ">= 0 - at `$[0][1].epoch`"),
+        ({**WELCOME_FIELDS, "version": MIN_VERSION - 1}, "upgrade them together"),
         ({name: value for name, value in WELCOME_FIELDS.items() if name not in NODE}, "WELCOME lacks the field"),
     ],
 )

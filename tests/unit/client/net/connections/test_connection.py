@@ -16,6 +16,7 @@ from kvclient.net.addressing.addresses import Address
 from kvclient.net.connections import connection, liveness
 from kvclient.ops.watches import watch
 from kvclient.wire import codes, frames
+from kvclient.wire.handshake import MIN_RELEASE, MIN_VERSION, VERSION
 from kvnode.local.plan import free_ports
 from kvnode.server import messages as m
 
@@ -47,8 +48,14 @@ def framed(message: Any) -> bytes:
         (b"SSH-2.0-OpenSSH_9.6\r\n", "exceeds the limit"),
         (b"\x00\x00\x00\x04junk", "wrong shape"),
         (framed(m.Page(1, [], 0)), "unexpected Page message"),
-        (framed(m.Welcome({})), "missing or invalid 'protocol'"),
-        (framed(m.Welcome({"protocol": 99})), "missing or invalid 'cluster'"),
+        (framed(m.Welcome({})), "it uses protocol None"),
+        (framed(m.Welcome({"protocol": 99})), "it uses protocol 99, but this client uses 1"),
+        (framed(m.Welcome({"protocol": 1})), f"a release before {MIN_RELEASE}; upgrade the nodes"),
+        (
+            framed(m.Welcome({"protocol": 1, "version": MIN_VERSION - 1})),
+            f"a release before {MIN_RELEASE}; upgrade the nodes",
+        ),
+        (framed(m.Welcome({"protocol": 1, "version": MIN_VERSION})), "lacks the field 'cluster'"),
         (framed(("hello", 1)), "wrong shape"),
         (framed(m.Goodbye("protocol", "this node speaks 2, you speak 1")), "this node speaks 2, you speak 1"),
     ],
@@ -126,7 +133,7 @@ async def test_the_next_ip_address_is_tried_while_the_first_is_unresponsive(clus
 
 
 async def test_a_cluster_with_another_name_is_rejected(cluster: Any) -> None:
-    with pytest.raises(kvclient.NotConnected, match="it is 'test', not 'production'"):
+    with pytest.raises(kvclient.NotConnected, match="its cluster is 'test', not 'production'"):
         await kvclient.connect(cluster.nodes[0].address, cluster="production")
 
 
@@ -456,7 +463,7 @@ async def send_welcome(cluster: Any, kv: kvclient.Kv, **changes: Any) -> None:
 
 async def test_a_later_welcome_updates_the_membership(cluster: Any, kv: kvclient.Kv) -> None:
     """R39: a membership change is transparent to the application."""
-    assert cluster.nodes[0].hellos[0]["version"] == m.VERSION
+    assert cluster.nodes[0].hellos[0]["version"] == VERSION
     two = {"nodes": cluster.nodes[0].welcome()["nodes"][:2], "preference": [[1, 0]] * len(cluster.preference)}
     await send_welcome(cluster, kv, epoch=5, **two)
     assert kv._pool.table.names == ("n1", "n2")
@@ -472,5 +479,5 @@ async def test_an_invalid_later_welcome_closes_the_connection_and_is_ignored(
 ) -> None:
     link, before = kv._pool.links["n1"], kv._pool.table
     await send_welcome(cluster, kv, epoch=5, **changes)
-    assert "invalid WELCOME update" in await link.lost
+    assert (await link.lost).startswith(("it sent an invalid WELCOME update", "a message has the wrong shape"))
     assert kv._pool.table.names == before.names
