@@ -91,7 +91,7 @@ class Epoch(NamedTuple):
         rings = [_ring_to_list(ring) for ring in (self.ring, self.next) if ring is not None]
         addresses = {name: list(address) for name, address in self.addresses.items()}
         fields = [_FORMAT, self.number, rings, addresses, list(self.dead), list(self.former), bytes(self.base)]
-        if self.stores != NO_RECORD:  # release 0.3 rejects the field
+        if self.stores != NO_RECORD:  # these bytes are stored, so an epoch without a record keeps its shorter form
             fields.append(list(self.stores))
         packed: bytes = msgpack.packb(fields)
         return packed

@@ -1,8 +1,7 @@
 """Decides when a ring labels each node with its host. The labels spread replicas over the hosts of a zone (R124).
 
-Releases up to 0.3 cannot read a ring with labels. A ring therefore has labels only if they change the replicas of some
-key, and all other rings keep their former encoding. Without labels, `core.ring` treats every node as a separate host,
-as those releases did.
+A ring has labels only if they change the replicas of some key. Any other ring thus keeps its encoding, which nodes
+store and compare. Without labels, `core.ring` treats every node as a separate host.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ class RingNode(NamedTuple):
     def to_list(self) -> list[str | float]:
         """Return the fields as a list for serialization.
 
-        An empty `host` is omitted, because release 0.3 rejects that field.
+        An empty `host` is omitted, because these bytes are stored, and nodes compare their hash.
         """
         fields: list[str | float] = [self.id, self.zone, self.weight, self.node_id, self.place]
         return [*fields, self.host] if self.host else fields

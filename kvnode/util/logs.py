@@ -26,7 +26,7 @@ JSON_VARIABLE = "KVNODE_LOG_JSON"
 SERVES, WAITS = "serves", "waits"
 """The states that a process prints to stdout for its supervisor: serving requests, or waiting to join.
 
-The words must not change, because a supervisor of an earlier release may start this process.
+The words must not change, because a supervisor of the previous release may start this process.
 """
 _LIBRARIES = ("asyncio", "grpc", "uvicorn")
 """Libraries whose info messages duplicate those of kvnode."""

@@ -146,5 +146,5 @@ def run(arguments: argparse.Namespace) -> Report:
     with running(arguments.nodes) as cluster:
         found, before = uvloop.run(measure(arguments, cluster)), arguments.before or {}
     if arguments.page:
-        write_into(arguments.page, "bench.py --parts", markdown(headers(before), rows(found, before)))
+        write_into(arguments.page, "bench.py parts", markdown(headers(before), rows(found, before)))
     return Report(found, headers(before), rows(found, before))

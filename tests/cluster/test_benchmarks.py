@@ -176,14 +176,6 @@ async def test_an_open_loop_sends_on_schedule_while_earlier_requests_wait():
     assert (len(loop.latencies_s("during", "good")), loop.failed("during"), loop.failed("before")) == (2, 2, 0)
 
 
-@pytest.mark.parametrize("command", bench.FLAGS)
-def test_a_flag_selects_the_same_run_as_its_command(command, capsys):
-    words = RUNS[command][0].split()
-    new, old = vars(bench.parse([command, *words])), vars(bench.parse([f"--{command}", *words]))
-    assert new == {name: old[name] for name in new}
-    assert not capsys.readouterr().err
-
-
 def test_without_a_command_the_workloads_run():
     assert bench.parse([]).command == bench.parse(["--workloads", "latency"]).command == "workloads"
 
@@ -191,21 +183,15 @@ def test_without_a_command_the_workloads_run():
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("--django --healing", "not allowed with argument --django"),
         ("django --keys 5", "unrecognized arguments: --keys"),
         ("workloads --seconds 0.1", "at least 0.5"),
-        ("--degraded-soak 0", "at least 0.5"),
+        ("degraded-soak 0", "at least 0.5"),
     ],
 )
 def test_an_option_that_cannot_be_honoured_is_refused(words, message, capsys):
     with pytest.raises(SystemExit):
         bench.parse(words.split())
     assert message in capsys.readouterr().err
-
-
-def test_an_option_without_effect_beside_a_flag_gets_a_warning(capsys):
-    bench.parse(["--healing", "--nodes", "5"])
-    assert "--nodes has no effect on healing" in capsys.readouterr().err
 
 
 @pytest.mark.slow

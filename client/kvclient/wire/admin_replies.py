@@ -110,6 +110,8 @@ class ChangeReply(TypedDict, total=False):
     # A change of store settings (R120)
     has_record: bool
     store_changes: list[SettingChange]
+    is_postponed: bool
+    """Whether some store keeps `w = 1` instead of getting `w = "majority"` until every node supports that (R257)."""
 
     # A refusal
     refused: str

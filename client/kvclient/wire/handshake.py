@@ -104,7 +104,7 @@ class WelcomeFields(Greeting, total=False):
     partitions: int
     preference: list[list[int]]
     """For each partition, the indexes in `nodes` of its replicas, best first, followed by some fallbacks."""
-    stores: dict[str, dict[str, Any]]
+    stores: Mapping[str, Mapping[str, Any]]
     """The settings of each store, by the field names of `kvnode.config.StoreConfig`."""
     added_stores: list[str]
     """The stores that a change of settings has added (R120)."""

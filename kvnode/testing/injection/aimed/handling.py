@@ -98,7 +98,7 @@ def report_uncaught(trace: Trace) -> None:
             return
         meaning = meaning_of(error, packages, is_main_thread=call.is_main_thread)
         # A handler may have retried before it raised this exception. Under unittest, release 0.11 found such a retry.
-        # Elsewhere it passed a handler that undoes its write, which looks the same. Both results must stay.
+        # Elsewhere it passed a handler that undoes its write, which looks the same. The manual states both results.
         if meaning == "gave up" and runner == "unittest" and not _is_fault(error):
             meaning = "nothing"
         trace.add(Uncaught(meaning))

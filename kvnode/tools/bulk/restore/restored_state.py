@@ -167,7 +167,9 @@ class RestoredState:
         """The proposer id in restored ballots. It comes from the backup's checksum, so it is no real node's id."""
         self.epoch = self._first_epoch(merged_tables(config, summary))
         self._view = View(config, 0, self.epoch)
-        unnamed = msgspec.structs.replace(summary, cluster="")  # a node of release 0.6 ignores the name
+        unnamed = msgspec.structs.replace(
+            summary, cluster=""
+        )  # the digests that nodes have stored do not cover the name
         compared = [unnamed, pack_ring(self.epoch.ring), self.epoch.stores.tables]
         self.digest = hashlib.sha256(msgspec.msgpack.encode(compared, order="sorted")).hexdigest()[:16]
         """A hash of the backup, the ring and the store settings.

@@ -20,7 +20,7 @@ ADDED_ELSEWHERE = {
     "writable",
 }
 """Fields that come from the node's credentials, or from the program or user that queries the node."""
-ONLY_WITH_TAGS = {"hot_tags", "clients_without_tags"}
+ONLY_WITH_TAGS = {"hot_tags"}
 
 
 def test_status_has_exactly_the_declared_fields_and_types() -> None:
