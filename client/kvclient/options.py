@@ -7,7 +7,7 @@ settings for the store. Invalid values are rejected before anything is sent.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from datetime import timedelta
 from typing import Any, Literal, TypedDict
@@ -65,7 +65,7 @@ class StoreSettings:
         return self.replicas // 2 + 1
 
 
-def parse_settings(stats: dict[str, Any]) -> StoreSettings:
+def parse_settings(stats: Mapping[str, Any]) -> StoreSettings:
     """Build a store's settings from the fields that a node sent for it in the handshake reply (WELCOME).
 
     Unknown fields are ignored, and missing fields get their defaults.
