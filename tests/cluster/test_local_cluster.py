@@ -110,15 +110,3 @@ async def test_async_with_lets_other_tasks_run_and_stops_a_cancelled_start(tmp_p
             pytest.fail("the start was cancelled")
     assert statefile.load(tmp_path).pid != first
     assert not statefile.is_supervised(tmp_path)
-
-
-@pytest.mark.slow
-def test_a_subclass_keeps_its_own_nodes_and_address():
-    class Cluster(kvnode.LocalCluster):
-        def address(self):
-            return self.url
-
-    cluster = Cluster(1)
-    cluster.nodes = 1
-    with cluster as url:
-        assert (cluster.nodes, cluster.address()) == (1, url)

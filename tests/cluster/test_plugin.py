@@ -173,7 +173,7 @@ def test_each_fault_takes_effect_is_healed_and_does_not_leak_into_the_next_test(
             assert processes.states() == dict.fromkeys(cluster.nodes, "serving")
             kv.put("k", 2)
         faults.partition("n1/n2/n3")
-        kv.put("on one node", 1, consistency="eventual")
+        kv.put("on one node", 1, consistency="eventual", w=1)
         faults.pause("n3")
     assert processes.fresh().address == cluster.address
     with kvclient.sync.connect(cluster.address, timeout=30) as kv:
