@@ -126,7 +126,7 @@ def is_contested(key_state: KeyState, version: Version, now_ms: int) -> bool:
 def round_trip_s_max(timeout_s: float) -> float:
     """Return the longest round trip to a quorum at which a converted write with this timeout is worth trying (R224).
 
-    A higher limit makes default writes time out. A lower one loses acknowledged writes, because the turn that they take
+    A higher limit makes eventual writes time out. A lower one loses acknowledged writes, because the turn they take
     instead cannot hold back the strong writes of another node.
     """
     unhedged_s = min(timeout_s / 3, _LONG_ROUND_TRIP_S)  # a prepare, an accept, and one round trip to spare
