@@ -88,17 +88,17 @@ def test_each_store_switches_or_keeps_its_number_through_an_upgrade_and_a_rollba
             assert version_timestamp_ms(kv.get("old-client", r=3).version) == 0, "it is not a strong write"
             kv.store("undeclared").put("k", 1)
         succeed(tmp_path, *APPLY)
-        switched = numbers | {"default": "majority", "undeclared": "majority"}
-        wait_for_w(address, switched)
+        wait_for_w(address, numbers | {"default": "majority", "undeclared": "majority"})
         succeed(tmp_path, "backup", "backup.gz")
 
         restart(NAMES, released)
         wait_for_w(address, numbers)
         succeed(tmp_path, "restore", "backup.gz", "--store", "undeclared", "--into", "copy", env=released)
         restart(NAMES, None)
-        wait_for_w(address, switched | {"copy": 1})
+        again = numbers | {"default": "majority", "copy": 1}  # release 0.12 has rewritten the settings without the flag
+        wait_for_w(address, again)
         succeed(tmp_path, "restore", "backup.gz", "--store", "undeclared", "--into", "new")
-        wait_for_w(address, switched | {"copy": 1, "new": "majority"})
+        wait_for_w(address, again | {"new": "majority"})
 
 
 def test_a_cluster_that_up_started_without_a_file_switches_once_and_then_keeps_its_option(tmp_path, released):
