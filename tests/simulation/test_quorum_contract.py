@@ -1,4 +1,7 @@
-"""Every call needs as many replicas as its level, W and R ask for, wherever they are set (R215)."""
+"""Every call needs as many replicas as its level, W and R ask for, wherever they are set (R215).
+
+That holds in both kinds of store: with the default, `w = "majority"`, and with a number for `w` (R256).
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ import kvclient
 from kvclient import Delete, Put
 from kvclient.call_kinds import CALLS, Quorum
 from kvclient.testing import Simulator
+from kvclient.wire.stores import MAJORITY
 from kvnode.config import StoreConfig, local
 from kvnode.dapr import locks
 from kvnode.dapr.errors import StateError
@@ -87,12 +91,31 @@ USES = [
     ("watch_prefix", "majority", ALL, lambda call, item, value: anext(aiter(call(item.key)))),
 ]
 NEW_ID = object()
+# Each setting, with the number of replicas that are up while it is tried.
+SETTINGS = [
+    ({"w": 1}, 1),
+    ({"w": 3}, 2),
+    ({"r": 3}, 2),
+    ({"consistency": "quorum"}, 1),
+    ({"consistency": "strong"}, 1),
+    ({"w": 3, "r": 3}, 3),
+]
 
 
-def expected(name, need, kind, setting, source, alive):
+def contract_cases():
+    """Return the store's `w`, a setting, the replicas that are up, and where the setting is given."""
+    cases = [(store_w, {}, alive, "store") for store_w, alive in product((MAJORITY, 1), (1, 2))]
+    for store_w, (setting, alive), source in product((MAJORITY, 1), SETTINGS, ("store", "client", "handle", "call")):
+        replaces_majority = store_w == MAJORITY and source == "store" and "w" in setting
+        if not replaces_majority and setting != {"w": store_w}:
+            cases.append((store_w, setting, alive, source))
+    return cases
+
+
+def expected(name, need, kind, store_w, setting, source, alive):
     """Return what the contract says of a call on three replicas, of which `alive` are up."""
     level = 2 if "consistency" in setting else 1
-    w, r = setting.get("w", level), setting.get("r", level)
+    w, r = setting.get("w", 2 if store_w == MAJORITY else level), setting.get("r", level)
     own_w, own_r = (2, 2) if source == "store" else (max(w, 2), max(r, 2))
     if kind == "counter" and need == "write" and name.startswith(("put", "delete")):
         need = "round"
@@ -129,19 +152,8 @@ def test_every_public_call_is_declared_and_tried():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("source", ["store", "client", "handle", "call"])
-@pytest.mark.parametrize(
-    ("setting", "alive"),
-    [
-        ({"w": 3}, 2),
-        ({"r": 3}, 2),
-        ({"consistency": "quorum"}, 1),
-        ({"consistency": "strong"}, 1),
-        ({"w": 3, "r": 3}, 3),
-    ],
-    ids=str,
-)
-def test_each_call_needs_the_replicas_of_the_contract(setting, alive, source, caplog):
+@pytest.mark.parametrize(("store_w", "setting", "alive", "source"), contract_cases(), ids=str)
+def test_each_call_needs_the_replicas_of_the_contract(store_w, setting, alive, source, caplog):
     wrong = []
 
     def given(where):
@@ -177,10 +189,10 @@ def test_each_call_needs_the_replicas_of_the_contract(setting, alive, source, ca
             await asyncio.sleep(2)
             for (name, need, kind, use), item in zip(tries, items, strict=True):
                 found = await outcome(kv, name, kind, use, item)
-                if found != expected(name, need, kind, setting, source, alive):
+                if found != expected(name, need, kind, store_w, setting, source, alive):
                     wrong.append(f"{name} ({need}) of a {kind} {found}")
 
-    simulate(scenario, *(StoreConfig(kind, type=kind, **given("store")) for kind in ALL))
+    simulate(scenario, *(StoreConfig(kind, type=kind, **{"w": store_w, **given("store")}) for kind in ALL))
     assert not wrong, wrong
 
 
@@ -190,14 +202,18 @@ def test_each_call_needs_the_replicas_of_the_contract(setting, alive, source, ca
 def test_a_call_that_ignores_r_is_noticed(mutant, monkeypatch, caplog):
     mutant(monkeypatch)
     with pytest.raises(AssertionError, match="of a value works"):
-        test_each_call_needs_the_replicas_of_the_contract({"r": 3}, 2, "store", caplog)
+        test_each_call_needs_the_replicas_of_the_contract(1, {"r": 3}, 2, "store", caplog)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("n", "w", "r"), [(3, 2, 2), (3, 3, 1), (3, 1, 3), (4, 2, 3), (5, 4, 2)])
-def test_with_overlapping_quorums_every_read_finds_another_clients_write(n, w, r):
+@pytest.mark.parametrize("is_majority_store", [False, True])
+@pytest.mark.parametrize(("n", "w", "r"), [(2, 2, 1), (3, 2, 2), (3, 3, 1), (3, 1, 3), (4, 2, 3), (5, 4, 2)])
+def test_with_overlapping_quorums_every_read_finds_another_clients_write(n, w, r, is_majority_store):
+    """In a store with `w = "majority"`, the writer chooses W."""
+
     async def scenario(sim):
-        async with kvclient.connect(sim.address) as writer, kvclient.connect(sim.address) as reader:
+        own_w = w if is_majority_store else None
+        async with kvclient.connect(sim.address, w=own_w) as writer, kvclient.connect(sim.address) as reader:
             sim.faults.slow(*sim.nodes, delay=0.001)
             await asyncio.sleep(1)
             reads = reader.count, reader.delete_prefix, lambda key: listed(reader.scan(key)), reader.get
@@ -211,7 +227,7 @@ def test_with_overlapping_quorums_every_read_finds_another_clients_write(n, w, r
                 sim.faults.heal()
                 await asyncio.sleep(3)
 
-    simulate(scenario, StoreConfig("default", replicas=n, w=w, r=r), nodes=n)
+    simulate(scenario, StoreConfig("default", replicas=n, w=MAJORITY if is_majority_store else w, r=r), nodes=n)
 
 
 @pytest.mark.sampled(2)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import pytest
+from support.scripted_cluster import with_w_1
 
 import kvclient
 from kvclient import RawJson
@@ -76,6 +77,7 @@ async def test_a_missing_key_reads_as_none_and_can_be_deleted(store: StateStore)
     await store.delete(Delete("k"))
 
 
+@with_w_1
 async def test_unspecified_options_use_the_stores_defaults(cluster: Any, kv: kvclient.Kv) -> None:
     strong = StateStore(kv, DaprStore("s", "users", consistency="strong", ttl_s=60))
     await strong.save(Save("k", b"1"))
@@ -93,7 +95,7 @@ async def test_the_stores_ttl_overrides_the_clusters_default(cluster: Any, kv: k
     kv = await cluster.connect()
     for ttl_s, ttl_ms in ((None, 60_000), (0, 0), (5, 5_000)):
         await StateStore(kv, DaprStore("s", "users", ttl_s=ttl_s)).save(Save("k", b"1"))
-        assert cluster.requests(m.Write)[-1].ttl_ms == ttl_ms
+        assert cluster.requests(m.Mutate)[-1].ttl_ms == ttl_ms
 
 
 async def test_a_failure_reports_its_outcome(cluster: Any, store: StateStore) -> None:

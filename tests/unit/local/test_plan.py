@@ -94,13 +94,13 @@ def test_a_container_cpu_quota_limits_the_core_count(tmp_path: Path, monkeypatch
         assert plan.cores() == cores
 
 
-def sizes(config: configuration.Config) -> set[tuple[int, int, int]]:
+def sizes(config: configuration.Config) -> set[tuple[int, int | str, int]]:
     return {(store.replicas, store.w, store.r) for store in config.stores.values()}
 
 
 @pytest.mark.parametrize("has_file", [False, True])
 @pytest.mark.parametrize(
-    ("nodes", "given", "expected"), [(1, (), (1, 1, 1)), (2, (None, 2), (2, 2, 1)), (5, (5, 3, 4), (5, 3, 4))]
+    ("nodes", "given", "expected"), [(1, (), (1, "majority", 1)), (2, (None, 2), (2, 2, 1)), (5, (5, 3, 4), (5, 3, 4))]
 )
 def test_options_choose_n_w_and_r_at_every_start(
     has_file: bool, nodes: int, given: tuple[int, ...], expected: tuple[int, ...], caplog: pytest.LogCaptureFixture
@@ -131,7 +131,7 @@ def test_options_change_w_and_r_of_a_stored_cluster_but_not_n() -> None:
         plan.make(replication=Replication(2, 2, 2))
 
 
-@pytest.mark.parametrize(("nodes", "expected"), [(3, (3, 3, 3)), (5, (3, 1, 1))])
+@pytest.mark.parametrize(("nodes", "expected"), [(3, (3, 3, 3)), (5, (3, "majority", 1))])
 def test_an_edit_of_n_w_and_r_applies_entirely_or_not_at_all(
     nodes: int, expected: tuple[int, ...], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -18,6 +18,7 @@ import pytest
 from google.protobuf import descriptor_pb2
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from support.grpc_client import Client, RpcFailure
+from support.scripted_cluster import with_w_1
 
 import kvclient
 from kvclient import ConfigError
@@ -223,6 +224,7 @@ async def test_the_component_removes_only_its_own_socket(process: Process) -> No
 # -- instances
 
 
+@with_w_1
 async def test_each_instance_has_the_properties_of_its_own_init(
     process: Process, cluster: Any, kv: kvclient.Kv
 ) -> None:
@@ -529,7 +531,7 @@ async def test_messages_omit_the_prefix_that_the_sidecar_adds(client: Client, cl
 
 
 async def test_a_write_whose_reply_is_lost_is_504_and_unknown(client: Client, cluster: Any) -> None:
-    cluster.everywhere(lambda message: cluster.nodes[0].DROP if type(message) is m.Write else None)
+    cluster.everywhere(lambda message: cluster.nodes[0].DROP if type(message) is m.Mutate else None)
     refused = await client.refused("Set", set_request("k"))
     assert_kit(refused, grpc.StatusCode.DEADLINE_EXCEEDED, 504, "ERR_STATE_SAVE")
     assert refused.metadata["outcome"] == "unknown"
@@ -563,12 +565,12 @@ async def test_a_malformed_item_fails_a_bulk_set_before_anything_is_written(clie
 
 
 async def test_in_flight_calls_finish_when_the_component_stops(process: Process, cluster: Any) -> None:
-    cluster.everywhere(lambda message: cluster.nodes[0].HOLD if type(message) is m.Write else None)
+    cluster.everywhere(lambda message: cluster.nodes[0].HOLD if type(message) is m.Mutate else None)
     async with process.connected() as client:
         async with process.running():
             await init(client)
             held = asyncio.ensure_future(client.call("Set", set_request("k")))
-            while not cluster.requests(m.Write):
+            while not cluster.requests(m.Mutate):
                 await asyncio.sleep(0)
             asyncio.get_running_loop().call_later(0.2, lambda: [node.release() for node in cluster.nodes])
         await held

@@ -13,6 +13,7 @@ import grpc
 import grpc.aio
 import pytest
 from support.grpc_client import Client, RpcFailure
+from support.scripted_cluster import with_w_1
 
 import kvclient
 from kvnode.dapr import errors
@@ -113,7 +114,7 @@ async def test_an_item_may_add_to_a_number(client: Client) -> None:
 
 async def test_a_ttl_is_stored_and_its_expiry_time_returned(client: Client, cluster: Any) -> None:
     await client.call("SaveState", save_request(item("k", ttlInSeconds="100")))
-    assert cluster.requests(m.Write)[-1].ttl_ms == 100_000
+    assert cluster.requests(m.Mutate)[-1].ttl_ms == 100_000
     reported = (await get(client, "k")).metadata["ttlExpireTime"]
     assert len(reported) == len("2026-01-01T00:00:00Z")
     bulk = await client.call("GetBulkState", runtime_pb2.GetBulkStateRequest(store_name="s", keys=["k"]))
@@ -129,6 +130,7 @@ async def test_a_ttl_is_stored_and_its_expiry_time_returned(client: Client, clus
         (Options.CONSISTENCY_EVENTUAL, {"consistency": "strong"}, 0),  # The field takes precedence.
     ],
 )
+@with_w_1
 async def test_consistency_comes_from_the_field_or_the_metadata(
     client: Client, cluster: Any, number: Any, metadata: dict[str, str], strong: int
 ) -> None:
@@ -323,7 +325,7 @@ async def test_without_a_quorum_a_call_is_unavailable_and_not_applied(
 
 
 async def test_a_write_whose_reply_is_lost_is_unknown(client: Client, cluster: Any) -> None:
-    cluster.everywhere(lambda message: cluster.nodes[0].DROP if type(message) is m.Write else None)
+    cluster.everywhere(lambda message: cluster.nodes[0].DROP if type(message) is m.Mutate else None)
     for call, request in (
         ("SaveState", save_request(item("k"))),
         ("DeleteState", runtime_pb2.DeleteStateRequest(store_name="s", key="k")),
@@ -449,10 +451,10 @@ async def test_a_call_beyond_the_admission_limits_is_rejected_immediately(
     gateway: Gateway, cluster: Any, bounds: Bounds
 ) -> None:
     client = await gateway.start(replace(SETTINGS, bounds=bounds))
-    cluster.everywhere(lambda message: cluster.nodes[0].HOLD if type(message) is m.Write else None)
+    cluster.everywhere(lambda message: cluster.nodes[0].HOLD if type(message) is m.Mutate else None)
     async with asyncio.TaskGroup() as group:
         held = group.create_task(client.call("SaveState", save_request(item("k", bytes(60)))))
-        while not cluster.requests(m.Write):
+        while not cluster.requests(m.Mutate):
             await asyncio.sleep(0)
         refused = await (await gateway.connect()).refused("SaveState", save_request(item("l", bytes(60))))
         assert (refused.code, refused.reason) == (grpc.StatusCode.UNAVAILABLE, "ERR_STATE_SAVE")
@@ -462,7 +464,7 @@ async def test_a_call_beyond_the_admission_limits_is_rejected_immediately(
             node.release()
         await held
     await client.call("SaveState", save_request(item("l", bytes(60))))
-    assert len(cluster.requests(m.Write)) == 2
+    assert len(cluster.requests(m.Mutate)) == 2
 
 
 async def test_an_internal_error_is_logged_and_its_outcome_is_unknown(

@@ -11,6 +11,7 @@ import grpc.aio
 import httpx
 import pytest
 from support.grpc_client import Client
+from support.scripted_cluster import with_w_1
 
 from kvnode.dapr import gateway as process
 from kvnode.dapr.grpc import service as runtime
@@ -166,9 +167,9 @@ async def test_same_origin_writes_health_checks_and_navigations_are_allowed(http
 
 async def test_one_bulk_save_can_report_all_three_outcomes(cluster: Any, http: httpx.AsyncClient) -> None:
     def rule(message: list[Any]) -> Any:
-        if type(message) is m.Write and message.name.endswith(b"\0b"):
+        if type(message) is m.Mutate and message.name.endswith(b"\0b"):
             return cluster.nodes[0].failed(message, "quorum-unreachable")
-        if type(message) is m.Write and message.name.endswith(b"\0c"):
+        if type(message) is m.Mutate and message.name.endswith(b"\0c"):
             return cluster.nodes[0].failed(message, "outcome-unknown", "unknown", 1)
         return None
 
@@ -220,7 +221,7 @@ async def test_a_client_that_disconnects_mid_body_writes_nothing(cluster: Any, h
 
 async def test_a_value_is_neither_decoded_nor_encoded(cluster: Any, http: httpx.AsyncClient) -> None:
     await http.post("/v1.0/state/s", content=b'[{"key":"k","value": {"b": 1.0,  "a":"\\u00e9"} }]')
-    (write,) = cluster.requests(m.Write)
+    (write,) = cluster.requests(m.Mutate)
     assert write.content == b'\x01{"b": 1.0,  "a":"\\u00e9"}'
     assert (await http.get("/v1.0/state/s/k")).content == write.content[1:]
 
@@ -397,6 +398,7 @@ async def test_a_body_without_an_option_for_its_call_is_ignored(http: httpx.Asyn
 @pytest.mark.parametrize(
     "body", [{"options": {"consistency": "strong"}}, {"consistency": "strong"}, [{"key": "k", "Consistency": "strong"}]]
 )
+@with_w_1
 async def test_a_get_or_delete_honours_the_level_in_its_body(http: httpx.AsyncClient, cluster: Any, body: Any) -> None:
     await http.request("GET", "/v1.0/state/s/k", json=body)
     assert {request.strong for request in cluster.requests(m.Get)} == {1}

@@ -408,7 +408,8 @@ def test_a_node_that_is_not_serving_rejects_requests() -> None:
 
 @pytest.mark.reaches("recovery-outlasts-request", "write-builds-on-entry")
 def test_no_request_stays_in_flight_after_partitions() -> None:
-    world, a, b, c = trio()
+    world = World(3, limits=Limits(commit_delay_s=0.02))  # so that the next requests overtake a commit
+    a, b, c = world.owners("k")
     for number in range(30):
         world.put("k", b"%d" % number, number % 3, timeout_ms=500)
         world.get("k", number % 3, timeout_ms=500)

@@ -147,13 +147,13 @@ def test_a_read_resends_a_missed_commit_notification(r: int) -> None:
     world, a, b, c = trio(old=b"old")
     lost = catch(world, m.Commits, m.Records, target=c)
     put(world, b"new", a)
-    settle(world)
+    settle(world, 0.02)  # after a longer time, c would ask whether its proposal is chosen
     lost.stop()
     assert lost.messages
     assert world.get("k", c, strong=False).value == b"old"
     for _ in range(2):  # every second read queries c
         assert world.read("k", b, r=r) == b"new"
-        settle(world)
+        settle(world, 0.02)
     assert world.get("k", c, strong=False).value == b"new"
 
 
