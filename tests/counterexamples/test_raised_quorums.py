@@ -28,7 +28,8 @@ def a_condition_sees_an_eventual_write_on_any_of_w_replicas() -> None:
 
 
 def a_retry_is_acknowledged_only_with_w_copies() -> None:
-    world, a, b, c = trio()
+    world = World(3, store=StoreConfig("default", w=1))  # with "majority", the reply would also wait for commits (R243)
+    a, b, c = world.owners("k")
     catch(world, *ACCEPTS, target=c)
     name = {"sequence": 1, "issued_at_ms": world.now_ms(), "timeout_ms": 500}
     put(world, b"new", a, **name)

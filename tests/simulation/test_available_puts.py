@@ -1,4 +1,4 @@
-"""A default put that meets a strong write does not fail because other nodes are dead or slow (R224)."""
+"""A put with W = 1 that meets a strong write does not fail because other nodes are dead or slow (R224)."""
 
 from __future__ import annotations
 

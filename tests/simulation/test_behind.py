@@ -142,8 +142,8 @@ async def test_a_restarted_node_that_needs_long_for_anti_entropy_is_avoided(worl
 
 async def budgets_do_not_use_the_sizes_of_a_full_node(world: SimWorld) -> None:
     await fill(world.hosts[0])
-    await write(world, LARGE, "cache", [f"c{number}" for number in range(40)])
-    await write(world, LARGE, "sessions", ttl=1)
+    await write(world, LARGE, "cache", [f"c{number}" for number in range(40)], w=1)
+    await write(world, LARGE, "sessions", ttl=1, w=1)
     await asyncio.sleep(5)
     assert 0 < live_keys(world.hosts[1], "cache") <= 8
     assert live_keys(world.hosts[1], "sessions") == 0
@@ -282,7 +282,7 @@ async def fill_in_turn(world: SimWorld, value: object) -> None:
         for each in members:
             each.disk.is_full, each.engine.writable = each is not host, each is host
         reach_only(world, host)
-        await write(world, value, keys=[host.name + key for key in KEYS])
+        await write(world, value, keys=[host.name + key for key in KEYS], w=1)
     await fill(*members)
     reach_only(world, *world.hosts)
 

@@ -287,7 +287,7 @@ async def test_a_restart_does_not_make_a_budget_new(world):
     async with kvclient.connect(world.addresses) as kv:
         await world.stop(1)
         await world.stop(2)
-        await fill(kv.store("cache"), range(3))  # eviction needs a quorum
+        await fill(kv.store("cache"), range(3), w=1)  # eviction needs a quorum
     await world.stop(0)
     for index in range(3):
         world.start(index)

@@ -143,7 +143,7 @@ async def test_expired_values_make_room_without_their_primary(world, fault):
 @inside(lambda: serving(config(when_full="refuse", gc_grace_s=2)))
 async def test_tombstones_are_left_to_the_primary_and_stay_in_a_joint_ring(world):
     async with kvclient.connect(world.addresses) as kv:
-        await fill(kv.store("cache"), range(12), ttl=2)
+        await fill(kv.store("cache"), range(12), ttl=2, w=1)
     world.crash(0)
     await asyncio.sleep(4)
     world.start(0)
@@ -233,7 +233,7 @@ async def test_eviction_goes_on_with_a_quorum_and_writes_stop_without_one(world)
         assert not kept & {f"k{key}" for key in range(20)}
         world.crash(1)
         with pytest.raises(StoreFull, match="eviction needs a quorum"):
-            await fill(store, range(60, 80))
+            await fill(store, range(60, 80), w=1)
         world.start(0)
         world.start(1)
         await world.serving()
@@ -281,8 +281,11 @@ async def test_a_budget_can_be_set_and_removed_online(world):
 @pytest.mark.slow
 @inside(lambda: serving(replace(config(bytes_max=400, gc_grace_s=2), limits=Limits(repair_operations_per_s=1))))
 async def test_the_purge_of_a_cache_is_not_held_to_the_rate_of_repair(world):
-    """R132. At that rate, the purge would take more than half a minute."""
+    """R132. At that rate, the purge would take more than half a minute.
+
+    Eventual puts leave no deduplication entries, for whose end the purge would wait.
+    """
     async with kvclient.connect(world.addresses) as kv:
-        await kv.store("cache").put_many({f"k{key}": VALUE[:100] for key in range(60)})
+        await kv.store("cache").put_many({f"k{key}": VALUE[:100] for key in range(60)}, w=1)
     await asyncio.sleep(8)
     assert max(host.node.usage.of("cache").tombstones for host in world.hosts) <= 1

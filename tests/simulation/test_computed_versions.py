@@ -20,7 +20,7 @@ from scripts.harness.simulator.mutants import computed_values as mutants
 
 pytestmark = pytest.mark.slow
 CONFIG = replace(local(3), partitions=4)
-CACHE = StoreConfig("cache", gc_grace_s=60, hash_tags=True)
+CACHE = StoreConfig("cache", w=1, gc_grace_s=60, hash_tags=True)
 simulate = Simulator(replace(CONFIG, stores={**CONFIG.stores, "cache": CACHE}))
 
 

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from simulation.small import CONFIG, inside, run, serving
+from simulation.small import CONFIG, DYNAMO, inside, run, serving
 
 import kvclient
 from kvclient.wire.values import version_timestamp_ms
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 def zoned() -> SimWorld:
     nodes = tuple(replace(node, zone=f"z{at}") for at, node in enumerate(CONFIG.nodes))
-    return serving(replace(CONFIG, nodes=nodes, stores={**CONFIG.stores, "sets": StoreConfig("sets", type="set")}))
+    return serving(replace(CONFIG, nodes=nodes, stores={**DYNAMO.stores, "sets": StoreConfig("sets", type="set", w=1)}))
 
 
 @asynccontextmanager

@@ -36,11 +36,11 @@ async def test_a_restarted_node_drops_the_entry_of_a_former_row_key(world: SimWo
     await world.stop(primary)
     async with kvclient.connect(world.addresses, timeout=1) as kv:
         await asyncio.sleep(2)
-        await kv.store("s").put(key, 1, ttl=90)
+        await kv.store("s").put(key, 1, ttl=90, w=1)
         await asyncio.sleep(1)
         world.start(primary)
         await asyncio.sleep(5)
-        await kv.store("s").delete(key)
+        await kv.store("s").delete(key, w=1)
         await asyncio.sleep(70)
         request = store_settings.message(m.SET_STORES, store_tables.to_tables(config(hash_tags=True).stores))
         reply = await kv._pool.links[world.hosts[stand_in].name].send_request(request, world.loop.now_s + 10)

@@ -31,7 +31,7 @@ async def send(world: SimWorld, kv: kvclient.Kv, request: m.Message) -> None:
 async def test_a_tombstone_follows_a_new_gc_grace_without_a_walk(world: SimWorld, gc_grace_s: int) -> None:
     purge = world.hosts[0].node.background.purge
     async with kvclient.connect(world.addresses) as kv:
-        await kv.delete("k")
+        await kv.delete("k", w=1)
         await asyncio.sleep(10)
         tables = store_tables.to_tables(with_grace(gc_grace_s).stores)
         await send(world, kv, store_settings.message(m.SET_STORES, tables))

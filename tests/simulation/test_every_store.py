@@ -18,7 +18,8 @@ pytestmark = pytest.mark.slow
 
 NEW_CLUSTER = replace(local(3), partitions=8)
 ONE_REPLICA = replace(
-    NEW_CLUSTER, stores={name: replace(store, replicas=1, q1=1, q2=1) for name, store in NEW_CLUSTER.stores.items()}
+    NEW_CLUSTER,
+    stores={name: replace(store, replicas=1, q1=1, q2=1, w=1) for name, store in NEW_CLUSTER.stores.items()},
 )
 every_store = pytest.mark.parametrize("name", [*NEW_CLUSTER.stores, "undeclared"])
 

@@ -49,7 +49,7 @@ CALLS = {
     "get": lambda kv: value(kv.get("one")),
     "session get": lambda kv: value(kv.session().get("one")),
     "put": lambda kv: value(kv.put("k", 1)),
-    "put once": lambda kv: value(kv.put("k", 1, exactly_once=False)),
+    "put once": lambda kv: value(kv.put("k", 1, w=1, exactly_once=False)),
     "incr": lambda kv: value(kv.incr("sum")),
     "update": lambda kv: value(kv.update("updated", lambda number: number + 1, default=0)),
     "counter": lambda kv: value(kv.store("counters").add("sum", 1)),

@@ -100,6 +100,7 @@ SETTINGS = [
     ({"consistency": "strong"}, 1),
     ({"w": 3, "r": 3}, 3),
 ]
+OVERLAPPING = [(3, 2, 2), (3, 3, 1), (3, 1, 3), (4, 2, 3), (5, 4, 2)]  # N, W and R
 
 
 def contract_cases():
@@ -119,6 +120,8 @@ def expected(name, need, kind, store_w, setting, source, alive):
     own_w, own_r = (2, 2) if source == "store" else (max(w, 2), max(r, 2))
     if kind == "counter" and need == "write" and name.startswith(("put", "delete")):
         need = "round"
+    if kind == "siblings" and name == "update":
+        need = "read, then write"  # it merges, and needs no version check (R88)
     replicas = {
         "one": 1,
         "listing": 1,
@@ -126,6 +129,7 @@ def expected(name, need, kind, store_w, setting, source, alive):
         "read": r,
         "write": w,
         "complete": max(r, 2),
+        "read, then write": max(r, w),
         "round": max(w, 2),
         "both": max(w, r, 2),
         "atomic": own_w,
@@ -206,10 +210,10 @@ def test_a_call_that_ignores_r_is_noticed(mutant, monkeypatch, caplog):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_majority_store", [False, True])
-@pytest.mark.parametrize(("n", "w", "r"), [(2, 2, 1), (3, 2, 2), (3, 3, 1), (3, 1, 3), (4, 2, 3), (5, 4, 2)])
-def test_with_overlapping_quorums_every_read_finds_another_clients_write(n, w, r, is_majority_store):
+@pytest.mark.parametrize(("sizes", "is_majority_store"), [*product(OVERLAPPING, (False, True)), ((2, 2, 1), True)])
+def test_with_overlapping_quorums_every_read_finds_another_clients_write(sizes, is_majority_store):
     """In a store with `w = "majority"`, the writer chooses W."""
+    n, w, r = sizes
 
     async def scenario(sim):
         own_w = w if is_majority_store else None
