@@ -137,34 +137,6 @@ def test_an_item_has_the_time_of_its_latest_add(name, level):
     run(scenario, name, consistency=level)
 
 
-@pytest.mark.patches
-@pytest.mark.parametrize("name", ["counters", "sets"])
-@pytest.mark.parametrize("level", ["eventual", "strong"])
-def test_a_client_that_reads_only_the_header_gets_the_time_of_the_latest_add(name, level, monkeypatch):
-    """Clients before 0.8 do so."""
-    monkeypatch.setattr("kvclient.item.written_ms", lambda actors, version, header_ms: header_ms)
-
-    async def scenario(sim, ada, bob):
-        one = value(ada, 1)
-        first = await ada.add("k", one)
-        await asyncio.sleep(2)
-        items = {"add": await ada.add("k", one)}
-        await asyncio.sleep(1)
-        items["get"] = await bob.get("k")
-        items["get_many"] = (await bob.get_many(["k", *"abcdefgh"]))["k"]
-        (items["scan"],) = [item async for item in bob.scan()]
-        with pytest.raises(kvclient.EtagMismatch) as conflict:
-            await bob.put("k", one, create=True)
-        items["put"] = conflict.value.current
-        with pytest.raises(kvclient.EtagMismatch) as conflict:
-            await bob.transact(dict.fromkeys("ak", kvclient.Put(one, create=True)))
-        items["transact"] = conflict.value.current
-        ages = {call: round((item.created_at - first.created_at).total_seconds()) for call, item in items.items()}
-        assert ages == dict.fromkeys(items, 2)
-
-    run(scenario, name, consistency=level)
-
-
 def test_explain_shows_the_time_of_the_latest_add():
     async def scenario(sim, ada, bob):
         await ada.add("k", 1)

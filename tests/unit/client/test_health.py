@@ -14,7 +14,7 @@ from kvclient.net.routing.routing_table import Table
 from kvnode.server import messages as m
 
 NAMES = ["n1", "n2", "n3", "n4", "n5"]
-LIMITS = {"value_bytes_max": 1, "timeout_s": 1, "timeout_s_max": 1, "scan_page_max": 1}
+LIMITS = {"value_bytes_max": 1, "timeout_s": 1, "timeout_s_max": 1, "scan_page_max": 1, "max_offset_ms": 1}
 
 
 def table(nodes: int, **stores: dict[str, int]) -> Table:
@@ -28,6 +28,7 @@ def table(nodes: int, **stores: dict[str, int]) -> Table:
             "preference": orders,
             "nodes": [[name, "127.0.0.1", 1] for name in NAMES[:nodes]],
             "stores": {"default": {"replicas": min(3, nodes), "q1": 2, "q2": 2}, **stores},
+            "zones": {},
             "limits": LIMITS,
         }
     )

@@ -249,7 +249,7 @@ def test_wrong_type_is_rejected_with_the_value_and_the_expected_type(tmp_path: P
         (GOOD + "[stores.default]\nr = 0\n", "r = 0 (an integer) is out of bounds; expected an integer from 1 to 7"),
         (
             GOOD + "[stores.default]\nw = -1\n",
-            'w = -1 (an integer) is out of bounds; expected "majority" or an integer from 1 to 7',
+            'w = -1 (an integer) is out of bounds; expected "majority", or an integer from 1 to 7',
         ),
         (
             GOOD + "[stores.default]\nttl = -1\n",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -72,7 +73,8 @@ def test_sampling_is_sparse_and_unbiased_under_load_and_complete_when_idle(perio
 
 
 def configured(table: str) -> configuration.Config:
-    return configuration.parse(f"{configuration.local(3).to_toml()}[metrics]\n{table}", Path())
+    text = re.sub(r"\[metrics\]\n(.+\n)*", "", configuration.local(3).to_toml())
+    return configuration.parse(f"{text}\n[metrics]\n{table}", Path())
 
 
 @pytest.mark.parametrize(("table", "ports"), [("", [0] * 3), ("port = 0", [0] * 3), ("port = 90", [90, 91, 92])])

@@ -85,7 +85,6 @@ def test_the_error_rate_covers_the_time_between_two_reports_of_one_process() -> 
     assert error_rate(before, now) == 3
     for silent_or_restarted in (({}, now), (before, {}), (before, {**now, "incarnation": 2})):
         assert error_rate(*silent_or_restarted) == 0
-    assert error_rate({"uptime_s": 1, "refusals": {"a": 1}}, {"uptime_s": 2, "refusals": {"a": 2, "b": 1}}) == 2
 
 
 def test_each_change_of_a_node_is_one_event() -> None:

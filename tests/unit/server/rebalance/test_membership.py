@@ -29,7 +29,7 @@ async def test_node_killed_while_leaving_resumes_leaving_after_restart(world: Si
         link = next(link for link in kv._pool.links.values() if link.is_open)
         await link.send_request(m.ChangeMembership(0, "leave", leaver.name, "", 0, b""), world.loop.now_s + 8.0)
         while leaver.node.lifecycle.state != "leaving":
-            await asyncio.sleep(0.001)
+            await asyncio.sleep(0.00005)
         world.crash(leaver.index)
     assert [key for key in leaver.disk.keys if key < RING_PREFIX], "the node had dropped all its rows before the crash"
     world.start(leaver.index)

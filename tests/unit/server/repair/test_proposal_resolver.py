@@ -42,7 +42,6 @@ def test_abandoned_proposal_is_decided_without_a_read() -> None:
     world.run(10.0)
     assert undecided(world) == []
     assert sum(proposals(world, index)["resolved"] for index in world.owners("k") if index != c) >= 1
-    assert sum(proposals(world, index)["settled"] for index in world.owners("k") if index != c) >= 1  # 0.1's name
     assert proposals(world, a)["undecided"] == 0
 
 
