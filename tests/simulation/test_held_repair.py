@@ -32,6 +32,7 @@ async def let_n3_miss_writes(world, fault="kill"):
     faults = SimulatedFaults(world, lambda text: None)
     async with kvclient.connect(world.addresses) as kv:
         await kv.put_many(dict.fromkeys(KEYS, "old"), w=3, raise_errors=True)
+        await asyncio.sleep(5)  # until the commits are durable; n3 would otherwise recover the keys at its start (R65)
         getattr(faults, fault)("n3")
         await asyncio.sleep(15)
         await kv.put_many(dict.fromkeys(KEYS, "new"), w=2, raise_errors=True)

@@ -54,7 +54,9 @@ def test_the_client_and_core_know_which_settings_are_not_inherited():
 def new_ttl(monkeypatch):
     """Treat `ttl` as a setting that the running nodes do not know yet."""
     field, spec = schema.table_fields(StoreConfig)["ttl"]
-    monkeypatch.setattr(field, "metadata", {schema._SPEC: replace(spec, since=VERSION + 1)})
+    spec = replace(spec, since=VERSION + 1)
+    monkeypatch.setattr(field, "metadata", {schema._SPEC: spec})
+    monkeypatch.setitem(store_tables._SPECS, "ttl", (field, spec))
     monkeypatch.setitem(store_tables.OMITTED, "ttl", 0)
 
 
@@ -89,7 +91,8 @@ async def test_a_new_setting_is_refused_while_a_node_would_ignore_it(world):
             reply = await kv._pool.links["n1"].send_request(request, kv._pool.loop.time() + 10)
             return reply.stats.get("refused", "")
 
-        assert "can have ttl only when every node supports it; upgrade and start n2 and n3" in await refusal({"ttl": 9})
+        text = await refusal({"ttl": 9})
+        assert "can have ttl = 9 only when every node supports it; upgrade and start n2 and n3" in text
         assert not await refusal({"ttl": 0, "w": 2})
 
 
@@ -114,4 +117,5 @@ async def test_stores_reports_every_setting_of_declared_and_undeclared_stores(wo
         await kv.store("other").put("k", 1)
         found = await kv.stores(complete=True)
     for store in (CACHE, CACHE.inherited_by("other")):
-        assert found[store.name] | {"name": store.name} == asdict(store) | {"has_keys": store is not CACHE}
+        reported = {"w": 2, "w_is_majority": True, "has_keys": store is not CACHE}
+        assert found[store.name] | {"name": store.name} == asdict(store) | reported

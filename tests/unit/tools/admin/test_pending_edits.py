@@ -44,7 +44,7 @@ def test_an_unchanged_file_has_no_edits():
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({"stores": stores(w=2)}, "([stores.default] w: 1 -> 2, also in 4 other stores): run `kvnode apply`"),
+        ({"stores": stores(w=2)}, '([stores.default] w: "majority" -> 2, also in 4 other stores): run `kvnode apply`'),
         ({"stores": stores(replicas=2)}, "([stores.default] replicas: 3 -> 2): run `kvnode apply`"),
         ({"nodes": (replace(N1, weight=2.0), *OTHERS)}, "([[nodes]] n1 weight: 1.0 -> 2.0): run `kvnode apply`"),
         ({"nodes": (N1, *OTHERS, NodeConfig("n4", "127.0.0.1", 1))}, "([[nodes]] n4 is added): run `kvnode apply`"),
@@ -88,8 +88,11 @@ def test_only_an_engine_that_a_node_does_not_use_needs_a_rebuild(engine, count):
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({"stores": stores(ttl_s=60)}, "`kvnode apply`, but first edit the file ([stores.default] w: 1 -> 2"),
-        ({"users": {"ann": UserConfig()}}, "`kvnode reload`, but first edit the file ([stores.default] w: 1 -> 2"),
+        ({"stores": stores(ttl_s=60)}, '`kvnode apply`, but first edit the file ([stores.default] w: "majority" -> 2'),
+        (
+            {"users": {"ann": UserConfig()}},
+            '`kvnode reload`, but first edit the file ([stores.default] w: "majority" -> 2',
+        ),
         ({"undeclared_stores": "refuse"}, "run `kvnode down` and `kvnode up -w2`"),
         ({"stores": stores(w=3)}, "w: 2 -> 3, also in 4 other stores): run `kvnode apply`"),
     ],
@@ -116,7 +119,7 @@ def test_an_edit_that_the_nodes_have_refused_has_their_reason():
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_advice_warns_of_a_lower_w_if_the_options_of_the_start_are_not_recorded(is_recorded):
     options = overrides.of_options(RUNNING, None, Replication(), ()) if is_recorded else overrides.NO_OVERRIDES
-    (message,) = messages(effect=InEffect(replace(RUNNING, stores=stores(w=2))), options=options)
+    (message,) = messages(effect=InEffect(replace(RUNNING, stores=stores(w=3))), options=options)
     assert ("lowers W or R" in message) != is_recorded
 
 
@@ -136,7 +139,7 @@ def test_a_node_that_has_joined_is_no_difference_for_status(tmp_path, monkeypatc
 def test_a_reload_that_no_node_confirms_still_names_a_lower_w(tmp_path, monkeypatch):
     config = replace(RUNNING, data_dir=tmp_path / "data")
     config.data_dir.mkdir()
-    (copy := config.data_dir / statefile.CONFIG_FILE).write_text(replace(config, stores=stores(w=2)).to_toml())
+    (copy := config.data_dir / statefile.CONFIG_FILE).write_text(replace(config, stores=stores(w=3)).to_toml())
     (file := tmp_path / "cluster.toml").write_text(config.to_toml())
 
     def reload(*_, **__):
@@ -147,7 +150,7 @@ def test_a_reload_that_no_node_confirms_still_names_a_lower_w(tmp_path, monkeypa
     monkeypatch.setattr(statefile, "running", lambda _: None)
     monkeypatch.setattr(budget_notices, "warn_about_budgets", lambda *_: None)
     printed = CliRunner().invoke(cli, ["reload", "--config", str(file)], catch_exceptions=False).output
-    assert "requested: [stores.default] w: 2 -> 1" in printed
+    assert 'requested: [stores.default] w: 3 -> "majority"' in printed
 
 
 @pytest.mark.patches
