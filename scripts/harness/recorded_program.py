@@ -20,6 +20,7 @@ from kvnode.testing.simulated import Simulation
 
 LEVELS: Final[dict[str, dict[str, Any]]] = {
     "default": {},
+    "one": {"w": 1},
     "any": {"w": "any", "r": 3},
     "all": {"w": 3},
     "quorum": {"consistency": "quorum"},

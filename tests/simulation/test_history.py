@@ -145,7 +145,7 @@ async def put_on_one_side(sim, kv, other, history):
     """Put 2 over 1 on n1 alone, and leave the program with the other nodes."""
     await kv.put("tea", 1, w=3)
     sim.faults.kill("n2", "n3")
-    await history.record(other).put("tea", 2)
+    await history.record(other).put("tea", 2, w=1)
     sim.faults.kill("n1")
     sim.faults.restart("n2", "n3")
     await asyncio.sleep(2)
@@ -173,6 +173,23 @@ def test_a_stale_read_is_reported_with_its_calls_faults_and_remedy():
 
 
 @pytest.mark.slow
+def test_a_default_read_that_misses_a_default_put_is_stale_and_needs_only_a_quorum_read():
+    async def program(sim, kv, other, history):
+        await kv.put("tea", 1, w=3)
+        sim.faults.kill("n3")
+        await history.record(other).put("tea", 2)
+        sim.faults.kill("n1", "n2")
+        sim.faults.restart("n3")
+        await asyncio.sleep(2)
+        await kv.get("tea")
+
+    report = report_of(program, local(3))
+    report.assert_passed()
+    [text] = report.stale_reads
+    assert text.endswith('To prevent it, read with consistency="quorum".'), text
+
+
+@pytest.mark.slow
 def test_an_increment_that_misses_a_put_is_a_lost_update():
     async def program(sim, kv, other, history):
         await put_on_one_side(sim, kv, other, history)
@@ -191,7 +208,7 @@ def test_a_put_that_loses_to_an_earlier_one_is_a_lost_update(is_read):
         sim.faults.kill("n2", "n3")
         sim.faults.restart("n1")
         await asyncio.sleep(2)
-        await history.record(other).put("tea", 2)
+        await history.record(other).put("tea", 2, w=1)
         sim.faults.heal()
         if is_read:
             await asyncio.sleep(2)

@@ -4,6 +4,7 @@ import asyncio
 import os
 import random
 from contextlib import suppress
+from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -13,8 +14,7 @@ import kvnode
 from kvnode.config import local
 from kvnode.testing.simulated import Simulator
 from scripts.harness.recorded_program import Program
-from scripts.harness.simulator.mutants import transactions
-from scripts.harness.simulator.mutants.registry import BY_NAME
+from scripts.harness.simulator.mutants import find_mutant
 from scripts.harness.simulator.patching import Patcher
 
 KEYS = "abcdef"
@@ -186,7 +186,32 @@ SCHEDULES = {
 }
 
 
-def report_of(schedule, seed=0):
+async def cut_the_power_after_a_default_put(sim, kv, other):
+    await kv.put("a", 1, consistency="eventual")
+    sim.faults.cut_power(*sim.nodes)
+
+
+async def read_one_replica_after_a_put_to_all(sim, kv, other):
+    sim.faults.slow(*sim.nodes, delay=0.05)
+    for node in sim.nodes:
+        async with kvclient.connect(sim.address, zone=f"zone{node[1:]}") as reader:
+            await kv.put("a", node, consistency="eventual", w=3)
+            await reader.get("a")
+
+
+DEFAULT_SCHEDULES = {
+    "disk_never_syncs": cut_the_power_after_a_default_put,
+    "majority_write_is_acknowledged_before_it_is_shown": read_one_replica_after_a_put_to_all,
+}
+"""These run in a store with the default W, and the others in one with `w = 1`."""
+
+
+def cluster_with(w):
+    config = local(3)
+    return replace(config, stores={name: replace(store, w=w) for name, store in config.stores.items()})
+
+
+def report_of(schedule, seed=0, w=1):
     async def scenario(sim):
         connecting = kvclient.connect(sim.address, consistency="strong")
         async with await connecting as kv, await connecting as other:
@@ -198,7 +223,7 @@ def report_of(schedule, seed=0):
             await each(other.get)
 
     with kvnode.History() as history:
-        Simulator(local(3))(scenario, seeds=[seed])
+        Simulator(cluster_with(w))(scenario, seeds=[seed])
     return history.check()
 
 
@@ -207,7 +232,7 @@ def report_of(schedule, seed=0):
 @pytest.mark.parametrize("mutant", SCHEDULES)
 def test_a_mutant_is_reported_as_a_violation(mutant, tmp_path):
     with Patcher() as patch:
-        (BY_NAME[mutant].apply if mutant in BY_NAME else getattr(transactions, mutant))(patch)
+        find_mutant(mutant)(patch)
         report = report_of(SCHEDULES[mutant])
     assert report.verdict == "violated"
     report.write_html(tmp_path / "page.html")
@@ -223,13 +248,23 @@ def test_a_schedule_passes_without_a_mutant(schedule):
 
 
 @pytest.mark.slow
+@pytest.mark.patches
+@pytest.mark.parametrize(("mutant", "schedule"), DEFAULT_SCHEDULES.items())
+def test_a_default_write_that_is_lost_or_missed_by_an_overlapping_read_is_a_violation(mutant, schedule):
+    report_of(schedule, w="majority").assert_passed(allow_anomalies=False)
+    with Patcher() as patch:
+        find_mutant(mutant)(patch)
+        assert report_of(schedule, w="majority").verdict == "violated"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("KVNODE_HISTORY_SEEDS", "5"))))
 def test_a_random_program_under_chaos_raises_no_alarm(seed):
-    """`.ci/run-slow campaign` runs 200 seeds."""
+    """`.ci/run-slow campaign` runs 200 seeds. The even ones have the default W."""
 
     async def scenario(sim):
         report = (await Program.drawn().run(sim)).check()
         report.assert_passed(allow_unchecked=True)
         assert [text for text in report.unchecked if "no recorded call" in text] == []
 
-    Simulator(local(3))(scenario, seeds=[seed])
+    Simulator(cluster_with(1 if seed % 2 else "majority"))(scenario, seeds=[seed])

@@ -12,10 +12,12 @@ from scripts.harness.simulator.campaign import run_seed
 from scripts.harness.simulator.marks import product_marks
 from scripts.harness.simulator.rare_states import STATES
 from scripts.harness.simulator.run import run
-from scripts.harness.simulator.swarm import STEADY, Bias, draw
+from scripts.harness.simulator.swarm import BLOCK, STEADY, Bias, draw
 
 CHUNK = 6
 CHUNKS = 10
+MAJORITY_CHUNKS = 4
+"""These follow from the seed `BLOCK` on, whose stores have `w = "majority"`."""
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +39,9 @@ def passing_outcomes():
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("start", range(0, CHUNKS * CHUNK, CHUNK))
+@pytest.mark.parametrize(
+    "start", [*range(0, CHUNKS * CHUNK, CHUNK), *range(BLOCK, BLOCK + MAJORITY_CHUNKS * CHUNK, CHUNK)]
+)
 @pytest.mark.both_builds
 def test_no_seed_violates_a_guarantee(start: int, passing_outcomes) -> None:
     outcomes = passing_outcomes(range(start, start + CHUNK))

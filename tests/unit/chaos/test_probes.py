@@ -64,7 +64,7 @@ async def test_below_the_reserve_puts_must_be_rejected_and_deletes_must_succeed(
     run_probe: Any, write: KvError | None, is_ok: bool
 ) -> None:
     found = await run_probe(ScriptedKv(write), probes.expect_rejected)
-    assert [probe.is_ok for probe in found] == [is_ok] * 3 + [write is None] * 2  # three puts, then two deletes
+    assert [probe.is_ok for probe in found] == [is_ok] * 4 + [write is None] * 2  # four puts, then two deletes
 
 
 @pytest.mark.parametrize(("read", "is_ok"), [("before", True), ("no", False), (None, False), (Overloaded("x"), False)])
