@@ -46,7 +46,7 @@ from kvnode.server.runtime import Timers
 from kvnode.server.storage.engine import Engine
 
 _VOTES: Final[m.Kinds] = (
-    m.Accept, m.Read, m.Prewrite, m.PrewriteWithW, m.CheckTxnStatus,
+    m.Accept, m.Read, m.Prewrite, m.PrewriteWithW, m.CheckTxnStatus, m.SyncCommit,
     m.ResolveIntent, m.PrepareBatch, m.AcceptBatch, m.ReadBatch, m.PrepareInReserve, m.PurgeBatch,
 )  # fmt: skip
 """The requests whose replies count towards a quorum. A node must not answer them if it may have lost stored state."""

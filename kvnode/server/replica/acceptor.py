@@ -76,7 +76,7 @@ Learn = Callable[[bytes, float, Callable[[], None]], None]
 
 It takes the row key, a monotonic deadline and a callback, which it calls when it finishes or at the deadline.
 """
-Reply = m.Promise | m.Accepted | m.Written | m.HintsReply | m.RecordsReply
+Reply = m.Promise | m.Accepted | m.Written | m.HintsReply | m.RecordsReply | m.BatchReply
 """The types of the replies that a replica may have to hold back until a write has reached the disk."""
 
 _DONE: Final = Verdict.DONE
@@ -161,6 +161,7 @@ class Acceptor:
             m.Accept: self.on_accept,
             m.AcceptBatch: self.on_accept_batch,
             m.Commits: self.on_commits,
+            m.SyncCommit: self.on_sync_commit,
             m.Read: self.on_read,
             m.ReadBatch: self.on_read_batch,
             m.Entry: self.on_entry,
@@ -352,6 +353,19 @@ class Acceptor:
             ballot = Ballot(commits[at + 1])
             check_ballot(key, ballot)
             self._commit(link, key, ballot, NO_RECORD)
+
+    def on_sync_commit(self, link: Link, message: m.SyncCommit) -> None:
+        """Commit one proposal, and reply with the key's digest once a restart would still show it (R243)."""
+        ballot = Ballot(message.ballot)
+        check_ballot(message.key, ballot)
+        if message.epoch != self._view.epoch:
+            self.refuse(link, message.number, message.epoch)
+            return
+        self._commit(link, message.key, ballot, NO_RECORD)
+        register = self._registers.get(message.key)
+        if self.takes(link, message.number, message.epoch, frees_space=body_is_absent(register.latest.committed.body)):
+            # Even a row that looks unchanged is written, because a commit is otherwise stored without a sync.
+            self._put(register, link, _BATCH_REPLY(message.number, [self._registers.digest(register)]))
 
     def _commit(self, link: Link, key: bytes, ballot: Ballot, record: Record) -> Verdict:
         register, verdict = self._registers.commit(key, ballot, record)

@@ -148,6 +148,7 @@ _FORMATTERS: Final[dict[type, Callable[[Notation, Any], str]]] = {
     ),
     m.Nack: lambda notation, message: notation.ballot(message.promised),
     m.Commits: lambda notation, message: ", ".join(map(notation.ballot, message.commits[1::2])),
+    m.SyncCommit: lambda notation, message: notation.ballot(message.ballot),
     m.Hints: Notation._records,
     m.Records: Notation._records,
     m.UnknownBallot: lambda notation, message: notation.ballot(message.ballot),

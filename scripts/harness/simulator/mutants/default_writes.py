@@ -25,6 +25,10 @@ def majority_write_is_acknowledged_before_it_is_shown(patch: Patcher) -> None:
     patch.setattr(admission, "_awaits_commits", lambda *arguments: False)
 
 
+def shown_commit_is_not_synced(patch: Patcher) -> None:
+    patch.setattr(conversion.Conversion, "_are_upgraded", lambda *arguments: False)
+
+
 def default_crdt_change_waits_for_one_replica(patch: Patcher) -> None:
     sizes = consistency.quorum_sizes
 
