@@ -15,9 +15,10 @@ CALLS = {
 }
 
 
+@pytest.mark.parametrize("store_w", [1, pytest.param("majority", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", CALLS)
-def test_a_call_overwrites_strong_writes_that_its_zone_has_missed(name: str) -> None:
-    deployment, (call, expected) = Deployment(0.002), CALLS[name]
+def test_a_call_overwrites_strong_writes_that_its_zone_has_missed(name: str, store_w: int | str) -> None:
+    deployment, (call, expected) = Deployment(0.002, w=store_w), CALLS[name]
     wire = deployment.world.network.wire
 
     async def write_behind_a_broken_link(kv):

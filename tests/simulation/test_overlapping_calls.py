@@ -1,4 +1,4 @@
-"""On a healthy cluster, a put or delete takes one order with each kind of strong call (R224)."""
+"""On a healthy cluster, an eventual put or delete takes one order with each kind of strong call (R224)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from itertools import permutations
 from typing import Any
 
 import pytest
-from simulation.small import CONFIG, inside, run, serving
+from simulation.small import DYNAMO, inside, run, serving, serving_dynamo
 
 import kvclient
 from kvnode.config import StoreConfig
@@ -56,7 +56,7 @@ async def is_reset(kv: kvclient.Kv, key: str) -> bool:
 
 
 @pytest.mark.parametrize("strong", INCREMENTS)
-@inside(serving)
+@inside(serving_dynamo)
 async def test_a_reset_survives_an_increment_at_any_offset(world: SimWorld, strong: str) -> None:
     async with kvclient.connect(world.addresses) as one, kvclient.connect(world.addresses) as other:
         for name, write in WRITES.items():
@@ -68,7 +68,7 @@ async def test_a_reset_survives_an_increment_at_any_offset(world: SimWorld, stro
 
 
 @pytest.mark.parametrize("strong", ["incr", "secondary"])
-@inside(serving)
+@inside(serving_dynamo)
 async def test_a_reset_survives_increments_that_never_pause(world: SimWorld, strong: str) -> None:
     async def hammer() -> None:
         async with kvclient.connect(world.addresses) as kv:
@@ -88,7 +88,7 @@ async def test_a_reset_survives_increments_that_never_pause(world: SimWorld, str
 
 
 @pytest.mark.parametrize("level", ["eventual", "quorum"])
-@inside(lambda: serving(replace(CONFIG, stores={**CONFIG.stores, "roles": StoreConfig("roles", type="set")})))
+@inside(lambda: serving(replace(DYNAMO, stores={**DYNAMO.stores, "roles": StoreConfig("roles", type="set", w=1)})))
 async def test_the_delete_of_a_set_survives_an_update_at_any_offset(world: SimWorld, level: str) -> None:
     async with kvclient.connect(world.addresses) as one, kvclient.connect(world.addresses) as other:
         for step in range(-6, 16):
@@ -122,10 +122,10 @@ async def value_after_a_lost_reply(world: SimWorld) -> object:
 
 @pytest.mark.patches
 def test_a_resend_is_no_second_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = serving()
+    world = serving_dynamo()
     assert run(world, value_after_a_lost_reply(world)) == 11
     conversion.write_in_doubt_is_converted(monkeypatch)
-    world = serving()
+    world = serving_dynamo()
     assert run(world, value_after_a_lost_reply(world)) == 10
 
 
@@ -147,10 +147,10 @@ async def resets_lost_to_slow_rounds(world: SimWorld) -> int:
 
 @pytest.mark.patches
 def test_a_reset_survives_a_round_that_outlasts_the_delay_of_a_hedge(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = serving()
+    world = serving_dynamo()
     assert run(world, resets_lost_to_slow_rounds(world)) == 0
     conversion.overtaken_write_is_acknowledged(monkeypatch)
-    world = serving()
+    world = serving_dynamo()
     assert run(world, resets_lost_to_slow_rounds(world)) > 0
 
 
@@ -171,8 +171,8 @@ async def coordinators_after_quick_puts(world: SimWorld, call: Any) -> int:
 def test_a_write_that_waits_for_distant_replicas_keeps_its_coordinator(
     monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    world, call = serving(), (WRITES | INCREMENTS)[name]
+    world, call = serving_dynamo(), (WRITES | INCREMENTS)[name]
     assert run(world, coordinators_after_quick_puts(world, call)) == 1
     conversion.quick_writes_make_others_overdue(monkeypatch)
-    world = serving()
+    world = serving_dynamo()
     assert run(world, coordinators_after_quick_puts(world, call)) > 1

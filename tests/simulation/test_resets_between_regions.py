@@ -1,4 +1,4 @@
-"""A put or delete resets a counter that another region increments, if its timeout allows a conversion (R224)."""
+"""With W = 1, a put or delete resets a counter that another region increments, if it has time to convert (R224)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OFFSETS = (0.55, 0.7, 0.85)
 
 def outcomes(round_trip_s: float, timeout_s: float, resets=RESETS) -> Counter:
     """Reset busy counters of zone b from zone a, and count the resets that are applied, are lost or fail."""
-    deployment = Deployment(round_trip_s)
+    deployment = Deployment(round_trip_s, w=1)
     cases = {f"{name}/{offset}": (call, offset) for name, call in resets.items() for offset in OFFSETS}
     is_busy = {key: asyncio.Event() for key in cases}
     is_acknowledged = {}

@@ -32,7 +32,7 @@ def in_zone_a(work, nodes_per_zone=1):
 @pytest.mark.parametrize(("rtt_s", "nodes_per_zone"), [(0.03, 2), (0.15, 1)])
 def test_each_call_crosses_zones_only_for_its_quorums(rtt_s, nodes_per_zone):
     counts = round_trips(Deployment(rtt_s, nodes_per_zone), 5, has_zone=True)
-    assert [max(counts[name]) for name in CALLS] == [0, 0, 1, 1, 2, 2, 6]
+    assert [max(counts[name]) for name in CALLS] == [0, 2, 1, 1, 2, 2, 6]
 
 
 @pytest.mark.slow
@@ -40,7 +40,7 @@ def test_a_distant_zone_is_not_degraded_and_does_not_slow_down_the_others():
     """R101, R102."""
     deployment = Deployment(0.03, far_s=0.3)
     counts = round_trips(deployment, 4, has_zone=True)
-    assert [max(counts[name]) for name in CALLS] == [0, 0, 1, 1, 2, 2, 6]
+    assert [max(counts[name]) for name in CALLS] == [0, 2, 1, 1, 2, 2, 6]
     assert [host.node.health.stats()["times_degraded"] for host in deployment.world.hosts] == [0, 0, 0]
 
 

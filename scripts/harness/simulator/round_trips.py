@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import kvclient
 from kvclient import runtime
+from kvclient.wire.stores import MAJORITY
 from kvnode.config import local
 from kvnode.testing.simulation.world import SimWorld
 
@@ -54,9 +55,15 @@ SHARED_CALLS: dict[str, Call] = {
 class Deployment:
     """A simulated cluster in three zones. A host's zone is the first letter of its name."""
 
-    def __init__(self, rtt_s: float, nodes_per_zone: int = 1, seed: int = 1, far_s: float = 0.0) -> None:
-        """Start the nodes. `far_s`, if given, replaces the round trip `rtt_s` to and from zone c."""
+    def __init__(
+        self, rtt_s: float, nodes_per_zone: int = 1, seed: int = 1, far_s: float = 0.0, w: int | str = MAJORITY
+    ) -> None:
+        """Start the nodes, whose stores all have this `w`.
+
+        `far_s`, if given, replaces the round trip `rtt_s` to and from zone c.
+        """
         config = local(len(ZONES) * nodes_per_zone)
+        config = replace(config, stores={name: replace(store, w=w) for name, store in config.stores.items()})
         nodes = [
             replace(node, id=f"{ZONES[at % 3]}{at // 3}", zone=ZONES[at % 3]) for at, node in enumerate(config.nodes)
         ]

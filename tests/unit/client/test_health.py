@@ -29,6 +29,7 @@ def table(nodes: int, **stores: dict[str, int]) -> Table:
             "nodes": [[name, "127.0.0.1", 1] for name in NAMES[:nodes]],
             "stores": {"default": {"replicas": min(3, nodes), "q1": 2, "q2": 2}, **stores},
             "zones": {},
+            "added_stores": [],
             "limits": LIMITS,
         }
     )

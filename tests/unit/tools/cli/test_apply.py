@@ -235,10 +235,10 @@ def stale_read_warnings(capsys):
 
 
 def test_a_ring_change_names_only_the_stores_that_overlap_without_majorities(world, capsys):
-    safe = {"c": {"w": 2, "r": 2}, "d": {"w": 2}, "e": {"w": 3, "consistency": "quorum"}}
+    safe = {"c": {"w": 2, "r": 2}, "d": {"w": 2}, "e": {"w": 3, "consistency": "quorum"}, "f": {"r": 3}}
     assert apply(file(2.0, **safe), dry_run=True) == 0
     assert stale_read_warnings(capsys) == []
-    assert apply(file(2.0, a={"w": 3}, b={"r": 3}, **safe), dry_run=True) == 0
+    assert apply(file(2.0, a={"w": 3}, b={"w": 1, "r": 3}, **safe), dry_run=True) == 0
     assert stale_read_warnings(capsys) == ["stores 'a', 'b'"]
 
 
