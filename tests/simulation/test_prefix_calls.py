@@ -99,7 +99,7 @@ def test_scans_of_typed_and_crdt_stores_see_the_clients_own_transaction():
 async def scan_after_writes_to_a_cut_off_node(kv, sim):
     await kv.put_many(dict.fromkeys(KEYS, 1), w=3, raise_errors=True)
     sim.faults.partition("n3")
-    await kv.put_many(dict.fromkeys(KEYS, 2), raise_errors=True)
+    await kv.put_many(dict.fromkeys(KEYS, 2), w=1, raise_errors=True)
     await asyncio.sleep(8)  # the client now avoids n3
     assert await values(kv) == dict.fromkeys(KEYS, 2)
 
@@ -114,7 +114,7 @@ async def delete_after_writes_to_a_cut_off_node(kv, sim, level="strong", by_anot
     async with kvclient.connect(sim.address) as other:
         await asyncio.sleep(1)
         sim.faults.partition("n3")
-        await (other if by_another_client else kv).put_many(dict.fromkeys(KEYS, 2), raise_errors=True)
+        await (other if by_another_client else kv).put_many(dict.fromkeys(KEYS, 2), w=1, raise_errors=True)
     await asyncio.sleep(8)
     assert [await kv.delete_prefix("k", consistency=level) for _ in range(2)] == [20, 0]
     await assert_nothing_returns(kv, sim)

@@ -414,7 +414,7 @@ async def test_an_id_sent_without_a_definite_rejection_is_no_longer_fresh(
     if end in ("unknown", "cancelled"):
         once(node, m.Mutate, node.HOLD)
     if end == "conflict":
-        await kv.put("k", 0)
+        await kv.put("k", 0, w=1)
     call = asyncio.ensure_future(
         kv.put("k", 1, create=end == "conflict", operation_id=operation, timeout=0.05 if end == "unknown" else 5)
     )

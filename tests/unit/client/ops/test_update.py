@@ -284,7 +284,7 @@ async def test_an_update_that_always_conflicts_ends_as_not_applied(cluster: Any,
     def lose(message: list[Any]) -> Any:
         if type(message) is not m.Mutate:
             return None
-        if len(cluster.requests(m.Mutate)) == 3:
+        if len(cluster.requests(m.Mutate)) == 1 + 3:  # the put, and three attempts
             kv._updates._busy[message.name]._paused_until_s = math.inf  # the next attempt does not start in time
         return m.Conflict(message.number, current)
 

@@ -230,13 +230,13 @@ async def test_a_node_gets_no_requests_until_it_is_serving(cluster: Any) -> None
     kv = await cluster.connect()
     await kv.put("k", 1)
     await node.received(1, m.Status)
-    assert not node.kinds(m.Write)
+    assert not node.kinds(m.Mutate)
     state = "serving"
     await node.received(2, m.Status)
     while not kv._pool.links[node.name].health.is_serving:
         await kv._pool.wait_for_change(5)
     await kv.put("k", 2)
-    assert len(node.kinds(m.Write)) == 1
+    assert len(node.kinds(m.Mutate)) == 1
 
 
 @with_w_1
@@ -422,6 +422,7 @@ async def test_nothing_is_left_running_after_close(cluster: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("code", [codes.IDLE, codes.DRAINED])
+@with_w_1
 async def test_an_idle_or_drained_goodbye_causes_no_error(cluster: Any, kv: kvclient.Kv, code: str) -> None:
     """R21: a request that crossed the GOODBYE was not executed, so even a non-retryable one is resent."""
     node = cluster.primary("k")
