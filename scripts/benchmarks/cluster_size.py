@@ -56,7 +56,7 @@ def ring(hosts: int, each: int, partitions: int) -> tuple[object, ...]:
     first = Counter(order[0] for order in view.preference)
     mean = partitions / len(nodes)
     stats = {"cluster": "local", "name": "n1", "epoch": 1}
-    sent = msgpack.packb(stats | table_for_clients(config, view))
+    sent = msgpack.packb({**stats, **table_for_clients(config, view)})
     _, taken_ms = timed(lambda: Router(Table(msgpack.unpackb(sent))).refresh())
     most = f"{max(owned.values()) / mean / COPIES:.2f}", f"{max(first.values()) / mean:.2f}"
     return f"{hosts} x {each}", partitions, *most, f"{made_ms:.0f}", f"{len(sent) / 1000:.1f}", f"{taken_ms:.1f}"

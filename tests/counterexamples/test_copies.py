@@ -227,16 +227,19 @@ async def restore_from(world: SimWorld, backup: bytes | None) -> None:
     await world.serving()
 
 
-async def lost_node_returns(world: SimWorld, omitted: tuple[str, ...]) -> SimHost:
-    """Restore the cluster with n3 at another address, and start the lost n3 without some handshake fields."""
+async def lost_node_returns(world: SimWorld, *, is_recognized: bool) -> SimHost:
+    """Restore the cluster with n3 at another address, and start the lost n3.
+
+    Unless it `is_recognized`, its handshake is that of a node that has never served, which shows no cluster.
+    """
     lost, backup = copy_of(world.hosts[2], CONFIG), await take_backup(world)
     for host in world.hosts:
         host.config = N3_ELSEWHERE
     await restore_from(world, backup)
     lost.start(accept_data_loss=False)
-    if omitted:
+    if not is_recognized:
         fields = lost.node.identities.handshake_fields
-        lost.node.identities.handshake_fields = lambda: {k: v for k, v in fields().items() if k not in omitted}
+        lost.node.identities.handshake_fields = lambda: fields() | {"bound": None}
     await asyncio.sleep(3)
     claim(all(listed_ports(host) == ports(N3_ELSEWHERE) for host in world.hosts), "clients get the lost address")
     return lost
@@ -244,15 +247,15 @@ async def lost_node_returns(world: SimWorld, omitted: tuple[str, ...]) -> SimHos
 
 @inside(changed_once)
 async def a_node_of_the_lost_cluster_is_refused(world):
-    lost = await lost_node_returns(world, ())
+    lost = await lost_node_returns(world, is_recognized=True)
     claim("different clusters" in lost.node.stats()["links"]["n1"].get("rejection", ""), "it is not told why")
     assert not any(host.node.identities.candidates() for host in world.hosts)
 
 
 @pytest.mark.patches
 @inside(changed_once)
-async def a_lost_node_of_the_previous_release_changes_no_address(world):
-    await lost_node_returns(world, ("node_ids", "bound"))
+async def an_unrecognized_lost_node_changes_no_address(world):
+    await lost_node_returns(world, is_recognized=False)
 
 
 @inside(lambda: SimWorld(1, CONFIG, spares=5))
@@ -395,7 +398,7 @@ CASES = [
         mutants.any_reply_proves_that_the_incumbent_runs,
     ),
     Case("R189", a_node_of_the_lost_cluster_is_refused, mutants.clusters_are_told_apart_by_name_only),
-    Case("R189", a_lost_node_of_the_previous_release_changes_no_address, mutants.any_admitted_node_sets_its_address),
+    Case("R189", an_unrecognized_lost_node_changes_no_address, mutants.any_admitted_node_sets_its_address),
     Case("R190", an_operation_id_does_not_run_again_after_a_restore, mutants.retries_run_across_a_restore),
     Case("R190", a_node_that_missed_an_online_restore_learns_of_it, mutants.retries_run_across_a_restore),
     Case(
