@@ -142,7 +142,7 @@ def except_stores(wanted: Tables, current: Tables, stores: Iterable[str]) -> Tab
     }
 
 
-def without_switch(wanted: Tables, current: Tables) -> Tables:
+def keeping_w_1(wanted: Tables, current: Tables) -> Tables:
     """Return `wanted`, except that a store with `w = 1` in `current` does not get `w = "majority"` yet (R257)."""
     return {
         store: {**table, "w": 1} if table["w"] == MAJORITY and _setting(current, store, "w") == 1 else table
@@ -226,8 +226,10 @@ def merge(memory: FileMemory, file: Tables, current: Tables, changed_in: Changed
         value = _setting(file, store, key)
         remembered = _setting(memory.tables, store, key)
         # A file without `w` meant 1 to release 0.12. The new default must not replace what `apply` has set (R257).
-        if (key, remembered, value) == ("w", 1, MAJORITY) and _setting(current, store, key) != 1:
-            return False
+        if (key, remembered, value) == ("w", 1, MAJORITY):
+            in_effect = _setting(current, store, key)
+            if in_effect != 1 and (store, key, in_effect) not in agreed:  # otherwise the file had that number
+                return False
         is_new = value != remembered and (store, key, value) not in agreed
         return is_new and is_known(store, key)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from kvclient.wire.stores import MAJORITY
 from kvnode.config import DEFAULT_STORE, Config
 from kvnode.local.replication import Replication
 
@@ -17,8 +18,11 @@ from kvnode.local.replication import Replication
 class Overrides:
     """The requests that take precedence over the cluster file. The supervisor keeps them in its state file."""
 
-    quorums: dict[str, tuple[int | str, int | str]] = field(default_factory=dict)
-    """For each of `--replicas`, `-w` and `-r` that was given: the file's value at the start, and the option's."""
+    quorums: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """For each of `--replicas`, `-w` and `-r` that was given: the file's value at the start, and the option's.
+
+    A 0 stands for "majority", because release 0.12 accepts only numbers in the state file (R257).
+    """
     stores: tuple[str, ...] = ()
     """The stores of `--store`."""
     nodes: tuple[str, ...] = ()
@@ -35,9 +39,9 @@ class Overrides:
         default = file.stores[DEFAULT_STORE]
         lasting: dict[str, Any] = {}
         for key, (was, given) in self.quorums.items():
-            is_unedited = getattr(default, key) == was
+            is_unedited = _as_number(getattr(default, key)) == was
             if is_unedited and given != was:
-                lasting[key] = given
+                lasting[key] = given or MAJORITY
         return Replication(**lasting)
 
     def applied_to(self, file: Config, running: Config) -> Config:
@@ -84,7 +88,13 @@ def of_options(file: Config, resized: Config | None, replication: Replication, s
     """Return the requests in the options of `kvnode up`. With `--nodes`, `resized` is the cluster that starts."""
     default = file.stores[DEFAULT_STORE]
     return Overrides(
-        quorums={key: (getattr(default, key), given) for key, given in replication.given.items()},
+        quorums={
+            key: (_as_number(getattr(default, key)), _as_number(given)) for key, given in replication.given.items()
+        },
         stores=stores,
         data_dir=str(file.data_dir.resolve()),
     ).with_nodes({node.id for node in file.nodes} ^ {node.id for node in (resized or file).nodes})
+
+
+def _as_number(size: int | str) -> int:
+    return size if isinstance(size, int) else 0

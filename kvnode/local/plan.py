@@ -120,8 +120,8 @@ def with_new_defaults(directory: Path, copy: Config) -> Config:
         # Options are recorded only for a start with a file, so this also shows that the file at `origin` was used.
         if (state := statefile.load(directory)) and state.overrides.data_dir:
             requested = configuration.load(state.origin)
-            if "w" in state.overrides.quorums:
-                requested = copy
+            if "w" in state.overrides.quorums:  # the copy has the W of an option
+                requested = replace(requested, stores=copy.stores)
     return saved_config.with_new_defaults(directory / CONFIG_FILE, copy, requested)
 
 
@@ -191,6 +191,10 @@ def _with_last_w_and_r(stored: Config, before: Config | None, source: Path | Non
     # `before` was read from the saved copy. If that is also the file that differs, only the nodes know the old values.
     is_copy_intact = source is not None and not saved_config.is_saved_copy(source)
     last = before.stores if before and is_copy_intact else bootstrap.stored_settings(stored)
+    if before and last:  # a W of 1 may only be the former default (R257)
+        last = saved_config.with_new_defaults(
+            stored.data_dir / CONFIG_FILE, replace(before, stores=last), stored
+        ).stores
     return replace(stored, stores=with_w_and_r_of(last or stored.stores, stored.stores))
 
 

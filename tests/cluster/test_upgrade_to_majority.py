@@ -30,10 +30,10 @@ def released(install_release):
     return os.environ | {"PYTHONPATH": str(install_release(BEFORE))}
 
 
-def succeed(folder, *arguments, env=None):
+def succeed(folder, *arguments, env=None, code=0):
     command = [sys.executable, "-m", "kvnode", *arguments]
     done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=150, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.returncode == code, done.stdout + done.stderr
     return done.stdout + done.stderr
 
 
@@ -73,7 +73,7 @@ def test_each_store_switches_or_keeps_its_number_through_an_upgrade_and_a_rollba
 
     with ExitStack() as running:
         restart(NAMES, released)
-        assert "keep it until every node is upgraded" in succeed(tmp_path, *APPLY)
+        assert "keep w = 1 until every node is upgraded" in succeed(tmp_path, *APPLY)
         restart(NAMES, released)  # the nodes now know of the change, so a later difference of their file is an edit
         numbers = {"default": 1, "stated": 1, "raised": 2, "undeclared": 1}
         restart(NAMES[:2], None)
@@ -90,6 +90,7 @@ def test_each_store_switches_or_keeps_its_number_through_an_upgrade_and_a_rollba
         succeed(tmp_path, *APPLY)
         wait_for_w(address, numbers | {"default": "majority", "undeclared": "majority"})
         succeed(tmp_path, "backup", "backup.gz")
+        assert "too old to keep" in succeed(tmp_path, *APPLY, env=released, code=4)
 
         restart(NAMES, released)
         wait_for_w(address, numbers)

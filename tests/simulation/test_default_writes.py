@@ -90,6 +90,10 @@ def test_a_write_to_all_replicas_is_seen_by_a_read_of_one(nodes, options):
     async def scenario(sim, one, two):
         await one.put("k", 1, **options)
         assert await values(two, ["k"]) == [1]
+        await one.put("k", 2, ttl="keep", **options)
+        assert await values(two, ["k"]) == [2]
+        await one.add("k", 1, **options)
+        assert await values(two, ["k"]) == [3]
         await one.delete("k", **options)
         assert await values(two, ["k"]) == [None]
 

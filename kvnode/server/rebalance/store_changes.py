@@ -29,7 +29,7 @@ import msgpack  # type: ignore[import-untyped]
 from kvclient.errors import ConfigError
 from kvclient.wire.admin_replies import ChangeReply, SettingChange
 from kvclient.wire.lock_keys import TOKENS
-from kvclient.wire.stores import MAJORITY_VERSION
+from kvclient.wire.stores import MAJORITY, MAJORITY_VERSION
 from kvnode.config import DEFAULT_STORE, Limits, store_tables
 from kvnode.core import membership, store_record
 from kvnode.core.membership import ChangeRejected, Epoch, OutdatedPlan
@@ -42,6 +42,7 @@ from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, slee
 from kvnode.server.cluster.timings import FENCE_ABANDONED_S, FENCED_S, HURRIED_REPORT_S, REPORT_S
 from kvnode.server.coordinator.hints import store as hint_store
 from kvnode.server.coordinator.request import Request
+from kvnode.server.net.connection import SocketLink
 from kvnode.server.rebalance.reconfiguration import Reconfiguration
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Clock
@@ -204,7 +205,7 @@ class StoreChanges:
         try:
             membership.check_planned_for(before, change.options >> m.CHANGE_IF_EPOCH_SHIFT)
             requested = self._parse(change.ring)
-            wanted = self.supported(requested)
+            wanted = self.without_postponed_majority(requested)
             stats["is_postponed"] = wanted != requested
             if is_declaring:  # a declaration only adds missing stores, so the existing ones keep their settings
                 wanted = {**wanted, **self._view.store_tables}
@@ -212,6 +213,7 @@ class StoreChanges:
             # default store are incomplete, and cannot be compared.
             if DEFAULT_STORE in wanted:
                 changes = store_record.differences(self._view.store_tables, wanted)
+            _check_keeps_majority(request, changes)
             changes = yield from self.decide(rpc, wanted, is_forced=not is_declaring, is_dry=is_dry)
             for store, key, was, now in () if is_dry else changes:
                 self._audit.note("setting", cast(ClientLink, request.link), store=store, key=key, was=was, now=now)
@@ -243,9 +245,9 @@ class StoreChanges:
         """The nodes that have last run a release without `w = "majority"`."""
         return [name for name in self._identities.older_than(MAJORITY_VERSION) if self._identities.last_version(name)]
 
-    def supported(self, wanted: Tables) -> Tables:
+    def without_postponed_majority(self, wanted: Tables) -> Tables:
         """Return `wanted`, except that the stores with `w = 1` keep it until the last node is upgraded (R257)."""
-        held_back = store_record.without_switch(wanted, self._view.store_tables)
+        held_back = store_record.keeping_w_1(wanted, self._view.store_tables)
         return held_back if held_back != wanted and self.awaited_upgrades else wanted
 
     def decide(self, rpc: Rpc, wanted: Tables, *, is_forced: bool, is_dry: bool = False) -> Waiting[list[Change]]:
@@ -407,6 +409,16 @@ class StoreChanges:
             self._abandoned_s = now_s + FENCE_ABANDONED_S  # the time of the next try, in case this one fails
             rpc = self._rpcs.begin()
             rpc.run(self._lift(rpc, epoch))
+
+
+def _check_keeps_majority(request: Request, changes: list[Change]) -> None:
+    """Reject a command of release 0.12 that would replace `w = "majority"`, which it cannot express (R257)."""
+    link = request.link
+    is_outdated = isinstance(link, SocketLink) and link.greeting.get("version", 0) < MAJORITY_VERSION
+    if is_outdated and (store := next((each.store for each in changes if each.was == MAJORITY), None)):
+        raise ChangeRejected(
+            f'store "{store}" has w = "majority", which this command is too old to keep; upgrade kvnode on this machine'
+        )
 
 
 def _overridden(changes: list[Change], wanted: Tables, reports: Reports, *, is_forced: bool) -> list[Change]:

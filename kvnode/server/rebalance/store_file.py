@@ -119,11 +119,11 @@ class StoreFile:
         self._begin_merge(file)
 
     def _begin_merge(self, file: Tables) -> None:
-        self._loaded = self._changes.supported(file)
+        self._loaded = self._changes.without_postponed_majority(file)
         self._postponed = None if self._loaded == file else file
         if self._postponed is not None:
             nodes = " and ".join(self._changes.awaited_upgrades)
-            _log.info('the stores with w = 1 get w = "majority" from the cluster file after the upgrade of %s', nodes)
+            _log.info("the stores for which the cluster file states no w keep w = 1 until the upgrade of %s", nodes)
         self._refused = {}
         self._obstacle = ""
         self._next_s = 0.0
@@ -182,7 +182,8 @@ class StoreFile:
 
     def _resume_after_upgrade(self) -> None:
         if self._postponed is not None and not self._changes.awaited_upgrades:
-            self._begin_merge(self._postponed)
+            # The operator may have added `w = 1` to the file since it was loaded.
+            self._begin_merge(store_record.keeping_w_1(self._postponed, self._on_disk))
 
     def _wanted(self) -> Tables:
         """Return the store settings in use, with the cluster file's pending edits applied.
@@ -292,7 +293,7 @@ class StoreFile:
         """Return the STATUS fields for the store settings."""
         view = self._view
         current = self._view.store_tables
-        on_disk = self._changes.supported(self._on_disk)
+        on_disk = self._changes.without_postponed_majority(self._on_disk)
         differences = self._differences(on_disk)
         merged = current
         if differences and self._saved is not None:

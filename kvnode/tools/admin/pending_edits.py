@@ -19,7 +19,7 @@ from kvnode import config as configuration
 from kvnode.config import DEFAULT_STORE, Config, NodeConfig, store_tables
 from kvnode.config.cluster import canonical_address, differences
 from kvnode.config.schema import AppliedBy
-from kvnode.core.store_record import without_switch
+from kvnode.core.store_record import keeping_w_1
 from kvnode.local import discovery, edits, plan, saved_config, statefile
 from kvnode.local.overrides import NO_OVERRIDES, Overrides
 from kvnode.tools.admin import in_effect, output, store_settings
@@ -57,7 +57,7 @@ def not_in_effect(path: Path, file: Config, effect: InEffect, overrides: Overrid
     file = replace(file, nodes=tuple(replace(node, id=old_names.get(node.id, node.id)) for node in file.nodes))
     asked = overrides.applied_to(file, running)
     if store_settings.is_upgrading(effect.nodes):  # the file's default for `w` takes effect after the upgrade (R257)
-        file, asked = (_without_switch(each, running) for each in (file, asked))
+        file, asked = (_keeping_w_1(each, running) for each in (file, asked))
 
     ring_changes = [] if effect.is_ring_changing else edits.of_ring(running, asked)
     if changes := [*ring_changes, *edits.of_stores(running, asked)]:
@@ -85,8 +85,8 @@ def not_in_effect(path: Path, file: Config, effect: InEffect, overrides: Overrid
     yield from map(Pending, other_engines(asked, effect.nodes))
 
 
-def _without_switch(asked: Config, running: Config) -> Config:
-    tables = without_switch(store_tables.to_tables(asked.stores), store_tables.to_tables(running.stores))
+def _keeping_w_1(asked: Config, running: Config) -> Config:
+    tables = keeping_w_1(store_tables.to_tables(asked.stores), store_tables.to_tables(running.stores))
     stores = {name: replace(store, w=1) if tables[name]["w"] == 1 else store for name, store in asked.stores.items()}
     return replace(asked, stores=stores)
 

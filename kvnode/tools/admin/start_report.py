@@ -70,7 +70,7 @@ class StartReport:
         if not effect.unknown:
             changes = edits.of_stores(self._before, self._planned, effect.config) if self._before else []
             stores = store_tables.to_welcome(effect.config.stores)
-            if self._before and self._has_switched(self._before, effect.config):
+            if self._before and self._has_got_majority(self._before, effect.config):
                 changes.append("a default write now waits for a majority; `kvnode up -w 1` waits for one replica")
             warnings = [f"warning: {warning}" for warning in store_summary.quorum_warnings(stores)]
             quorums = map(output.advised, store_summary.quorum_lines(stores))
@@ -78,7 +78,7 @@ class StartReport:
         return pending_edits.messages(effect, pending_edits.user_file(directory, self._config, self._data_dir))
 
     @staticmethod
-    def _has_switched(before: Config, now: Config) -> bool:
+    def _has_got_majority(before: Config, now: Config) -> bool:
         return (before.stores[DEFAULT_STORE].w, now.stores[DEFAULT_STORE].w) == (1, MAJORITY)
 
     def _other_selection(self) -> Iterator[str]:

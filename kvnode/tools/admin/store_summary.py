@@ -39,7 +39,7 @@ def quorum_lines(stores: Mapping[str, Fields]) -> list[str]:
 
 def can_lose_writes(fields: Fields) -> bool:
     """Return whether a store can lose an acknowledged default write although a majority of its disks survives."""
-    return fields.get("durability") == "os" or _has_weak_w(fields)
+    return fields.get("durability") == "os" or _has_weak_w(fields) or _has_weak_q2(fields)
 
 
 def _has_weak_w(fields: Fields) -> bool:
@@ -50,10 +50,17 @@ def _has_weak_w(fields: Fields) -> bool:
     return settings.type == "value" or default_quorums(settings)[0] < settings.majority
 
 
+def _has_weak_q2(fields: Fields) -> bool:
+    settings = parse_settings(dict(fields))
+    is_strong = settings.consistency == "strong" or fields.get("mix") == "strong-only"
+    return is_strong and settings.q2 < settings.majority
+
+
 def _losing_writes(stores: Mapping[str, Fields]) -> Iterator[str]:
     if names := [name for name in _in_order(stores) if can_lose_writes(stores[name])]:
         remedies = {
             'remove the number for w, so that it is "majority"': any(map(_has_weak_w, stores.values())),
+            "raise q2 to a majority": any(map(_has_weak_q2, stores.values())),
             'set durability = "fsync"': any(fields.get("durability") == "os" for fields in stores.values()),
         }
         needed = " and ".join(text for text, is_needed in remedies.items() if is_needed)

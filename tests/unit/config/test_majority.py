@@ -10,10 +10,11 @@ import pytest
 
 from kvclient.errors import ConfigError
 from kvnode.config import StoreConfig, local, parse, starter, store_tables
-from kvnode.core.store_record import FileMemory, merge
+from kvnode.core.store_record import FileMemory, merge, observe
 from kvnode.local import plan, saved_config, statefile
-from kvnode.local.overrides import Overrides
+from kvnode.local.overrides import Overrides, of_options
 from kvnode.local.replication import Replication
+from kvnode.server.storage.data_dir import DataDirectory
 from kvnode.tools.admin import store_summary
 
 NODES = '[cluster]\nname = "c"\n' + "".join(
@@ -82,6 +83,21 @@ def test_the_new_default_replaces_only_a_1_or_a_number_that_was_deleted_from_the
     assert merge(FileMemory(before, changed_in), file, current, changed_in)["default"]["w"] == merged
 
 
+def test_deleting_a_number_that_was_applied_from_the_file_is_an_edit():
+    started, applied, file = (store_tables.with_defaults({"default": {"w": w}}) for w in (1, 2, "majority"))
+    changed_in = {"default": {"w": 2}}
+    memory = observe(FileMemory(started, {}), applied, applied, changed_in)
+    assert merge(memory, file, applied, changed_in) == file
+
+
+@pytest.mark.parametrize(("written", "given"), [("majority", 1), (1, "majority")])
+def test_the_state_file_records_an_option_as_numbers(written, given):
+    file = Replication(w=written).applied_to(local(3))
+    recorded = of_options(file, None, Replication(w=given), ())
+    assert [type(size) for size in recorded.quorums["w"]] == [int, int]
+    assert recorded.replication(file) == Replication(w=given)
+
+
 class TestTheSavedCopyOfRelease012:
     @pytest.fixture(autouse=True)
     def _saved(self, tmp_path, monkeypatch):
@@ -96,6 +112,17 @@ class TestTheSavedCopyOfRelease012:
     def test_gets_the_new_defaults(self):
         assert w_of(plan.make()) == {"majority"}
         assert plan.make().limits == local(3).limits
+
+    def test_gets_them_although_its_ring_differs_from_the_file(self, tmp_path):
+        file = tmp_path / "cluster.toml"
+        file.write_text(local(4, self.directory).to_toml())
+        node = DataDirectory.open(
+            self.directory / "n1", cluster="local", node="n1", random_bits=lambda _: 1, volatile=False
+        )
+        node.mark_bound()
+        node.close()
+        planned = plan.make()
+        assert (len(planned.nodes), w_of(planned)) == (3, {"majority"})
 
     def test_keeps_w_1_from_the_first_start_with_that_option(self):
         saved_config.save(self.directory, plan.make(replication=Replication(w=1)))
@@ -119,6 +146,8 @@ def test_one_line_names_the_stores_that_can_lose_a_write():
     assert risks(safe) == []
     (line,) = risks(safe + '[stores.a]\nw = 1\n[stores.b]\nw = 2\n[stores.c]\ndurability = "os"')
     assert line.startswith("stores 'a', 'b', 'c' can lose an acknowledged write")
+    (line,) = risks('[stores.a]\nq1 = 3\nq2 = 1\nconsistency = "strong"')
+    assert line.endswith("raise q2 to a majority")
 
 
 @pytest.mark.parametrize(

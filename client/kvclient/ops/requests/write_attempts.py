@@ -32,8 +32,8 @@ Request = TypeVar("Request", bound=Mutate | Write | Merge)
 State = TypeVar("State", bound=Enum)
 
 ONE_COPY_REMEDY = (
-    "A default write needs a majority of the replicas. With w = 1, in the call or in the store's settings, a write"
-    " needs only one, but it can be lost after it was acknowledged"
+    'A default write needs a majority of the replicas. With w = 1 at the level "eventual", in the call or in the'
+    " store's settings, a write needs only one, but it can be lost after it was acknowledged"
 )
 
 

@@ -18,11 +18,11 @@ def default_write_is_sent_as_eventual(patch: Patcher) -> None:
 
 def node_does_not_convert_a_majority_write(patch: Patcher) -> None:
     """It shows only together with `default_write_is_sent_as_eventual`."""
-    patch.setattr(conversion, "_is_majority_write", lambda write: False)
+    patch.setattr(conversion, "_should_be_strong", lambda write: False)
 
 
 def majority_write_is_acknowledged_before_it_is_shown(patch: Patcher) -> None:
-    patch.setattr(admission, "_awaits_commits", lambda *arguments: False)
+    patch.setattr(admission, "_must_await_commits", lambda *arguments: False)
 
 
 def shown_commit_is_not_synced(patch: Patcher) -> None:
