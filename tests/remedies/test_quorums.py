@@ -31,6 +31,13 @@ def test_a_store_that_does_not_sync_gets_the_default_durability(site):
     apply(site, '[stores.carts]\ndurability = "fsync"')
 
 
+@pytest.mark.remedy("can lose an acknowledged write", "raise q2 to a majority")
+def test_a_strong_store_that_accepts_with_one_replica_gets_a_majority(site):
+    site.up('[stores.carts]\nconsistency = "strong"\nq1 = 3\nq2 = 1')
+    assert "number for w" not in site.reports()
+    apply(site, '[stores.carts]\nconsistency = "strong"\nq1 = 3\nq2 = 2')
+
+
 def check_writes_without_one_node(site):
     site.stop("n3")
     site.run(site.kv.store("carts").put_many({f"k{number}": 1 for number in range(20)}, raise_errors=True))
