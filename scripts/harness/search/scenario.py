@@ -46,7 +46,7 @@ VISIBLE_S: Final = 10
 """The time after which every read sees a write that one replica holds (R185)."""
 CLOCK_OFFSET_MS: Final = 200
 _CLOCK_ERROR_S: Final = 2.5 * CLOCK_OFFSET_MS / 1000
-_AFTER_CALL_S: Final = 0.002
+_AFTER_CALL_S: Final = 0.001
 """The pause after a call. The slower replicas receive its requests meanwhile, but not its commit notification."""
 _START: Final = ExtraRule("start", "Every call follows the start state.", lambda a, b: a.client == "start")
 _FENCING: Final = ExtraRule("fencing", "The holders of a lock write in turn.", lambda a, b: a.req == b.req == FENCED)
