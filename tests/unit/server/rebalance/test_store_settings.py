@@ -113,7 +113,7 @@ async def test_nodes_clients_and_gateways_follow_within_two_seconds_without_a_fa
             assert (await kv.store("likes").add("k", 2)).value == 2
             assert states.store("likes").name == "likes"
         with pytest.raises(kvclient.InvalidRequest, match="only strong writes"):
-            await store.put("k", 1, consistency="eventual")
+            await store.put("k", 1, consistency="eventual", w=1)
 
 
 def started(config):
