@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 import pytest
-from support.scripted_cluster import DROP, HOLD, Node, make_cluster, served, set_hedging
+from support.scripted_cluster import DROP, HOLD, Node, make_cluster, served, set_hedging, with_w_1
 
 import kvclient
 import kvclient.sync
@@ -273,6 +273,7 @@ class Run:
 
 @pytest.mark.sampled(8)
 @pytest.mark.parametrize("seed", range(32))
+@with_w_1  # the calls at the strong level cover the default writes
 def test_direct_calls_have_the_same_effects_as_calls_on_the_event_loop(served: Any, seed: int) -> None:
     draw = random.Random(seed)
     steps = [draw_step(draw, is_last=number == CALLS - 1) for number in range(CALLS)]

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from support.scripted_cluster import ScriptedCluster, with_w_1
+from support.scripted_cluster import ScriptedCluster
 
 import kvclient
 from kvclient.wire import client_messages as m
@@ -49,7 +49,7 @@ VARYING = {
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[ScriptedCluster]:
-    scripted = ScriptedCluster(merging=("siblings",))
+    scripted = ScriptedCluster(merging=("siblings",), w=1)  # so that each option changes the request
     await scripted.start()
     yield scripted
     await scripted.close()
@@ -79,7 +79,6 @@ def test_the_command_has_the_option_or_leaves_it_out_on_purpose() -> None:
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("option", OPTIONS)
-@with_w_1
 async def test_the_option_has_the_same_effect_on_every_path(cluster: Any, kv: kvclient.Kv, option: str) -> None:
     assert option in EXAMPLES, "add an example of the option"
     assert f" {option}: " in kvclient.Store.put.__doc__, "describe the option in the docstring"

@@ -62,7 +62,7 @@ async def test_each_call_makes_one_client_span_without_its_key(cluster: Any, tra
             await users.put("private1", 1, create=True)
     spans = traced[1].get_finished_spans()
     assert [(span.name, span.attributes["kvnode.consistency"]) for span in spans] == [
-        ("put_many users", "eventual"), ("update users", "strong"), ("scan users", "complete"),
+        ("put_many users", "strong"), ("update users", "strong"), ("scan users", "complete"),
         ("lock users", "strong"), ("get users", "quorum"), ("put users", "strong"),
     ]  # fmt: skip
     assert {(span.kind.name, span.attributes["db.system.name"], span.parent) for span in spans} == {
@@ -116,13 +116,14 @@ def test_a_span_says_strong_exactly_if_the_call_needs_a_quorum(traced: Any) -> N
     async def scenario(simulation: Simulation) -> None:
         async with kvclient.connect(simulation.address, tracing=True, timeout=1) as kv:
             first, strong = kv.store("a", concurrency="first-write"), kv.store("b", consistency="strong")
-            counters, siblings = kv.store("counters"), kv.store("siblings")
+            counters, siblings = kv.store("counters", w=1), kv.store("siblings", w=1)
             await strong.count()
             assert traced[1].get_finished_spans()[-1].attributes["kvnode.consistency"] == "complete"
             simulation.faults.kill("n2", "n3")
             await asyncio.sleep(3)
             for call in (
                 lambda: kv.put("k", 1),
+                lambda: kv.put("k", 1, w=1),
                 lambda: kv.put("k", 1, concurrency="first-write"),
                 lambda: kv.put("k", 1, etag=""),
                 lambda: kv.put("k", 1, ttl="keep"),
