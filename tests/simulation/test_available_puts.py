@@ -28,6 +28,10 @@ async def links_slow_down(world: SimWorld, latency_s: float = 0.5) -> None:
             world.network.wire(one.name, other.name).latency_s = latency_s
 
 
+async def links_become_slow(world: SimWorld) -> None:
+    await links_slow_down(world, 0.7)
+
+
 async def links_are_slow(world: SimWorld) -> None:
     await links_slow_down(world, 0.4)
     await asyncio.sleep(3)
@@ -51,7 +55,7 @@ each_fault = pytest.mark.parametrize(
     ("fault", "timeout_s", "mutant"),
     [
         (two_lose_power, 5, conversion.converted_write_leaves_its_node),
-        (links_slow_down, 5, conversion.converted_write_is_never_withdrawn),
+        (links_become_slow, 5, conversion.converted_write_is_never_withdrawn),
         (links_are_slow, 0.4, conversion.write_is_converted_on_slow_links),
     ],
 )

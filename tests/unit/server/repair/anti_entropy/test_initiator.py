@@ -524,6 +524,10 @@ def test_record_dropped_on_a_full_disk_is_fetched_once_there_is_space(at: int) -
     assert read_local(world, at) == b"v"
 
 
+LATE_COMMITS = replace(LIMITS, commit_delay_s=0.02)
+"""With these limits, the replicas of a key that `write_steadily` writes always differ."""
+
+
 def write_steadily(world: World, keys: list[str], elapsed_s: float) -> None:
     """Write the keys in turn, so that a commit notification is nearly always in flight."""
     for step in range(round(elapsed_s / 0.01)):
@@ -534,7 +538,7 @@ def write_steadily(world: World, keys: list[str], elapsed_s: float) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [1, 200], ids=["one busy key", "many keys"])
 def test_writes_in_flight_cause_no_key_list(keys: int) -> None:
-    world = repairing_world(replace(LIMITS, repair_interval_s=1.0, tree_leaves_max=1 << 16))
+    world = repairing_world(replace(LATE_COMMITS, repair_interval_s=1.0, tree_leaves_max=1 << 16))
     world.run(1.5)  # the first session is thorough
     descents, lists = watch(world, m.TreeNodes), watch(world, m.TreeKeys)
     write_steadily(world, [f"k{number}" for number in range(keys)], 2.5)
@@ -544,7 +548,7 @@ def test_writes_in_flight_cause_no_key_list(keys: int) -> None:
 
 @pytest.mark.slow
 def test_a_manual_repair_also_lists_the_leaves_of_busy_keys() -> None:
-    world = repairing_world()
+    world = repairing_world(LATE_COMMITS)
     lists = watch(world, m.TreeKeys)
     world.hosts[0].node.background.anti_entropy.repair("")
     write_steadily(world, ["k"], 2.0)
