@@ -143,10 +143,10 @@ def test_a_crash_between_two_writes_fails_only_a_program_that_can_run_twice(swee
 
 def test_only_a_weak_read_of_another_clients_weak_write_is_stale(sweep_of):
     sweep = sweep_of("""
-        kv.put("token", "old"); kv.put("token", "new"); kv.put("everywhere", 1, w=2)
+        kv.put("token", "old", w=1); kv.put("token", "new", w=1); kv.put("everywhere", 1)  # with N = 2, W is 2
         kv.get("token")
         kvclient.sync.connect().get("everywhere")
-        kv.put("checked", 1); kvclient.sync.connect().get("checked", consistency="strong")
+        kv.put("checked", 1, w=1); kvclient.sync.connect().get("checked", consistency="strong")
         other = kvclient.sync.connect(); other.get("token", r=2); other.get("token")
         print(kvclient.sync.connect().get("token").value)
     """)
@@ -159,18 +159,18 @@ def test_only_a_weak_read_of_another_clients_weak_write_is_stale(sweep_of):
 def test_no_read_misses_what_a_strong_call_has_left_on_a_quorum(sweep_of):
     sweep = sweep_of("""
         other = kvclient.sync.connect(timeout=60)
-        kv.put("a", 1); kv.touch("a", 600); other.get("a")
-        kv.put("b", 1); kv.get("b", consistency="strong"); other.get("b")
-        kv.put("c", 1); kv.update("c", str, operation_id=kv.new_operation_id()); other.get("c")
-        kv.put("d", 1); kv.delete_prefix("d", consistency="strong"); other.get("d")
-        kv.put("e", 1); kv.get("e"); other.get("e")
+        kv.put("a", 1, w=1); kv.touch("a", 600); other.get("a")
+        kv.put("b", 1, w=1); kv.get("b", consistency="strong"); other.get("b")
+        kv.put("c", 1, w=1); kv.update("c", str, operation_id=kv.new_operation_id()); other.get("c")
+        kv.put("d", 1, w=1); kv.delete_prefix("d", consistency="strong"); other.get("d")
+        kv.put("e", 1, w=1); kv.get("e"); other.get("e")
     """)
     assert [str(each.aim.site) for each in sweep.trials if each.aim.kind == "stale read"] == ["`get` at shop.py:7"]
 
 
 def test_a_listing_of_one_replica_misses_the_last_write_in_its_range(sweep_of):
     sweep = sweep_of("""
-        kv.put("a/1", 1, w=2); kv.put("a/2", 2, w=2); kv.delete("a/1"); kv.put("b", 3)
+        kv.put("a/1", 1); kv.put("a/2", 2); kv.delete("a/1", w=1); kv.put("b", 3, w=1)
         print([each.value for each in kvclient.sync.connect().scan("a/", limit=1)])
         kvclient.sync.connect().count("a/")
         list(kvclient.sync.connect().scan("a/", after="a/1"))
