@@ -145,6 +145,16 @@ def test_without_a_majority_a_default_write_fails_promptly_and_names_w_1():
     simulate(scenario)
 
 
+def test_an_unknown_outcome_for_lack_of_a_majority_names_w_1_too():
+    async def scenario(sim, one, two):
+        sim.faults.pause("n2", "n3")
+        await asyncio.sleep(2.5)
+        with pytest.raises(kvclient.OutcomeUnknown, match="With w = 1"):
+            await one.put("k", 1)
+
+    simulate(scenario)
+
+
 def test_the_error_of_a_call_that_is_strong_anyway_does_not_name_w_1():
     async def scenario(sim, one, two):
         sim.faults.kill("n2", "n3")

@@ -66,8 +66,7 @@ class WriteAttempts(ABC, Generic[Request, State]):
         try:
             return await self._until_answered(link, reply)
         except (QuorumUnreachable, OutcomeUnknown) as error:
-            lacks_quorum = isinstance(error, QuorumUnreachable) or isinstance(error.__cause__, QuorumUnreachable)
-            if lacks_quorum and self._would_succeed_with_one_copy():
+            if _lacks_quorum(error) and self._would_succeed_with_one_copy():
                 error.args = (f"{error}. {ONE_COPY_REMEDY}",)
             raise
 
@@ -176,6 +175,11 @@ def unknown_outcome(context: ClientContext, cause: str, operation_id: str, *, re
     if operation_id:
         unknown.reason = reason
     return context.pool.stalls.explain(unknown)
+
+
+def _lacks_quorum(error: BaseException | None) -> bool:
+    """Return whether a missing quorum is among the causes of `error`."""
+    return error is not None and (isinstance(error, QuorumUnreachable) or _lacks_quorum(error.__cause__))
 
 
 def is_rejected(reply: Reply) -> bool:
