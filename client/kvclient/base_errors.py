@@ -18,6 +18,7 @@ class KvError(Exception):
         outcome: Whether the operation took effect: "applied", "not applied" or "unknown". It is "partial" if
             `put_many`, `delete_many` or `delete_prefix` has changed some keys, and this is the error of another.
         retryable: Whether the same call may succeed later without changes.
+        failed_keys: All keys that failed in a `get_many`, `put_many` or `delete_many`. This is the error of the first.
     """
 
     __module__ = "kvclient.errors"
@@ -25,6 +26,7 @@ class KvError(Exception):
     code: ClassVar[str] = "error"
     outcome: Outcome = "not applied"
     retryable: bool = False
+    failed_keys: tuple[str, ...] = ()
     _is_rejection: bool = False  # the message is a node's, about one attempt
 
 

@@ -28,7 +28,7 @@ from typing import NamedTuple, get_args
 
 from kvclient.errors import InvalidRequest
 from kvclient.options import ANY, Consistency, Options, StoreSettings, invalid_argument
-from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE
+from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT
 
 _STRONG_LEVELS = ("session", "strong")
 
@@ -144,6 +144,8 @@ def plan_write(
         raise InvalidRequest(f"exactly_once must be True or False, not {once!r:.80}")
     is_strong = check is not None or runs_strongly(settings, level) or _is_majority_write(settings, options, sizes.w)
     put_w = sizes.both if check else sizes.w
+    if keeps_ttl and not check:
+        check = CHECK_PRESENT  # an absent key has no expiry to keep (R106)
     return WritePlan(is_strong, check or CHECK_NONE, sizes.w, sizes.both, put_w, once)
 
 

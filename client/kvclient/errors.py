@@ -18,6 +18,8 @@ from kvclient.wire import codes
 class EtagMismatch(KvError):
     """A conditional write failed: the key's ETag is not the expected one, or a key to be created already exists.
 
+    A put with `ttl="keep"` raises it too if the key does not exist.
+
     The write was not applied. After a refused create, `current` is normally the existing item. It can be None if the
     call has an `operation_id`, because nodes keep refusing that id even after the key has been deleted.
 

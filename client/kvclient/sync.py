@@ -285,7 +285,7 @@ class Store(StoreHandle[V], GuessedMethods):
         timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
-        raise_errors: Literal[True],
+        raise_errors: Literal[True] = True,
     ) -> dict[str, Item[V] | None]: ...
 
     @overload
@@ -298,7 +298,7 @@ class Store(StoreHandle[V], GuessedMethods):
         timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
-        raise_errors: bool | None = None,
+        raise_errors: bool,
     ) -> dict[str, Item[V] | KvError | None]: ...
 
     def get_many(
@@ -310,16 +310,13 @@ class Store(StoreHandle[V], GuessedMethods):
         timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
-        raise_errors: bool | None = None,
+        raise_errors: bool = True,
     ) -> dict[str, Item[V] | KvError | None] | dict[str, Item[V] | None]:
         """Read several keys concurrently, and return a dictionary with the item of each key.
 
-        Pass `raise_errors=True` unless you check each result, because a failed read otherwise gives its error as the
-        key's result.
-
         Example:
             kv.put("price/tea", 3)
-            items = kv.get_many(["price/tea", "price/milk"], consistency="strong", raise_errors=True)
+            items = kv.get_many(["price/tea", "price/milk"], consistency="strong")
             print(items["price/tea"].value, items["price/milk"])  # prints: 3 None
 
         Up to 128 keys are read at once. The reads are independent and unordered; use `snapshot` for a consistent view.
@@ -334,15 +331,14 @@ class Store(StoreHandle[V], GuessedMethods):
                 `DeadlineExceeded`.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
-            raise_errors: True raises the error of the first key that failed. False returns errors as values. None does
-                so too, and logs a warning, at most once a minute for each store.
+            raise_errors: If False, the result of a key that failed is its `KvError`, which the caller must check for.
 
         Returns:
-            For each key, its item, None if the key does not exist, or the `KvError` with which its read failed.
+            For each key, its item, or None if the key does not exist.
 
         Raises:
             InvalidRequest: `keys` is a single string, or `total_timeout` is invalid.
-            KvError: A read failed, and `raise_errors` is set.
+            KvError: The error of the first key whose read failed. `failed_keys` lists all such keys.
         """
         listed = unique_keys(keys)  # a generator must run on the caller's thread
         thread, store, timeout = self._start(timeout, total_timeout)
@@ -356,6 +352,105 @@ class Store(StoreHandle[V], GuessedMethods):
             raise_errors=raise_errors,
         )
         return thread.run(found, timeout)
+
+    @overload
+    def put_many(
+        self,
+        items: Mapping[str, V],
+        *,
+        create: bool = False,
+        consistency: Consistency | None = None,
+        concurrency: Concurrency | None = None,
+        r: int | None = None,
+        w: Copies | None = None,
+        ttl: PutTtl | None = None,
+        timeout: Seconds | None = None,
+        total_timeout: Seconds | None = None,
+        exactly_once: bool | None = None,
+        raise_errors: Literal[True] = True,
+    ) -> dict[str, Item[V]]: ...
+
+    @overload
+    def put_many(
+        self,
+        items: Mapping[str, V],
+        *,
+        create: bool = False,
+        consistency: Consistency | None = None,
+        concurrency: Concurrency | None = None,
+        r: int | None = None,
+        w: Copies | None = None,
+        ttl: PutTtl | None = None,
+        timeout: Seconds | None = None,
+        total_timeout: Seconds | None = None,
+        exactly_once: bool | None = None,
+        raise_errors: bool,
+    ) -> dict[str, Item[V] | KvError]: ...
+
+    def put_many(
+        self,
+        items: Mapping[str, V],
+        *,
+        create: bool = False,
+        consistency: Consistency | None = None,
+        concurrency: Concurrency | None = None,
+        r: int | None = None,
+        w: Copies | None = None,
+        ttl: PutTtl | None = None,
+        timeout: Seconds | None = None,
+        total_timeout: Seconds | None = None,
+        exactly_once: bool | None = None,
+        raise_errors: bool = True,
+    ) -> dict[str, Item[V] | KvError] | dict[str, Item[V]]:
+        """Write several keys concurrently, and return a dictionary with the new item of each key.
+
+        Each key is a separate write, so some may be applied and others not; use `transact` for an atomic write.
+
+        Example:
+            items = kv.put_many({"price/tea": 3, "price/milk": 2})
+            print(items["price/milk"].value)  # prints: 2
+
+        Args:
+            items: A mapping from keys to values.
+            create: Write each key only if it does not exist.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
+            concurrency: "last-write" or "first-write". None uses the store's mode, which is "last-write" unless
+                configured.
+            r: Number of replicas that a version check consults at the levels "eventual" and "quorum".
+            w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
+            ttl: Seconds until the keys expire, "never", or "keep" as for `put`. None uses the store's TTL, which is
+                "never" unless configured.
+            timeout: Seconds allowed for each key, counted from the start of its write.
+            total_timeout: Seconds allowed for the whole call, at most one day. Keys not started by then get
+                `DeadlineExceeded`.
+            exactly_once: If True (the default), an eventual write is retried after a failure, and takes effect once.
+                False saves a round trip, but a node failure then raises `OutcomeUnknown`.
+            raise_errors: If False, the result of a key that failed is its `KvError`, which the caller must check for.
+
+        Returns:
+            For each key, the new item.
+
+        Raises:
+            InvalidRequest: `items` is not a mapping, or `total_timeout` is invalid.
+            KvError: The error of the first key whose write failed. All keys have been tried, `failed_keys` lists those
+                that failed, and `outcome` covers them all.
+        """
+        thread, store, timeout = self._start(timeout, total_timeout)
+        written = store.put_many(
+            items,
+            create=create,
+            consistency=consistency,
+            concurrency=concurrency,
+            r=r,
+            w=w,
+            ttl=ttl,
+            timeout=timeout,
+            total_timeout=total_timeout,
+            exactly_once=exactly_once,
+            raise_errors=raise_errors,
+        )
+        return thread.run(written, timeout, has_effect=True)
 
     def scan(
         self,
@@ -377,7 +472,7 @@ class Store(StoreHandle[V], GuessedMethods):
         `complete=True` to include every write that a majority of the replicas has acknowledged.
 
         Example:
-            kv.put_many({"user/ada": 1815, "user/bob": 1902, "user/cy": 1928}, raise_errors=True)
+            kv.put_many({"user/ada": 1815, "user/bob": 1902, "user/cy": 1928})
             page = [item.key for item in kv.scan("user/", limit=2, complete=True)]
             print(page)  # prints: ['user/ada', 'user/bob']
             for item in kv.scan("user/", after=page[-1], complete=True):
@@ -594,7 +689,6 @@ class Store(StoreHandle[V], GuessedMethods):
 
     explain = _blocking(AsyncStore.explain)
     put = _blocking_generic(AsyncStore[V].put, direct=True)
-    put_many = _blocking_generic(AsyncStore[V].put_many)
     delete = _blocking(AsyncStore.delete, direct=True)
     add = _blocking(AsyncStore.add, direct=True)
     remove = _blocking(AsyncStore.remove, direct=True)
@@ -734,6 +828,7 @@ class Store(StoreHandle[V], GuessedMethods):
             The result of the run of `function` that committed.
 
         Raises:
+            EtagMismatch: A put with `ttl="keep"` found no key. Nothing was changed.
             DeadlineExceeded: No run committed within `timeout`. Nothing was changed.
             LockNotAcquired: The lock of `lease` was lost or released. Nothing was changed.
             InvalidRequest: The result of `function` is a coroutine or a generator, whose code has not run. Also raised
@@ -1050,7 +1145,8 @@ class Transaction(Generic[V]):
             key: The key, 1 to 1,024 bytes in UTF-8.
             value: `bytes` or a JSON-compatible value, or an instance of the store's model.
             ttl: Seconds until the key expires, "never", or "keep" for the key's current expiry. None uses the store's
-                default.
+                default. With "keep", the key must exist, unless the transaction has read it as absent. Otherwise
+                `atomically` raises `EtagMismatch`.
 
         Raises:
             InvalidRequest: An argument is invalid, or the transaction has ended.

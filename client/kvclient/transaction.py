@@ -25,7 +25,7 @@ class Put:
         create: Require that the key does not exist. If `create` and `etag` are both None, the store's `concurrency`
             decides: with "first-write", the key must not exist.
         ttl: Seconds until the key expires, "never", or "keep" for the key's current expiry. None uses the store's
-            default.
+            default. With "keep", the key must exist, unless the put requires that it does not.
     """
 
     value: Any

@@ -353,10 +353,13 @@ class StateStore:
             raise errors.failed(Call.SAVE, self.name, save.key, error) from error
 
     async def increment(self, save: Save, amount: int) -> Entry:
-        """Add `amount` to the integer under `save.key`, and return the sum. `save` may set a minimum and a maximum."""
+        """Add `amount` to the integer under `save.key`, and return the sum. `save` may set a minimum and a maximum.
+
+        It is strong in a counter store too, because callers use the sums as ids.
+        """
         name = self._name(save.key)
         try:
-            return self._entry(await self._change(name, save, amount))
+            return self._entry(await self._change(name, save._replace(consistency="strong"), amount))
         except KvError as error:
             raise errors.failed(Call.SAVE, self.name, save.key, error) from error
 

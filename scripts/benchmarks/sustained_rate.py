@@ -34,7 +34,7 @@ async def kvnode_writer(engine: str, store: StoreConfig, ttl_s: int | None) -> A
     """Run three nodes, and write with the default `put_many`."""
 
     async def put_many(values: dict[str, bytes]) -> int:
-        results = await kv.put_many(values, ttl=ttl_s)
+        results = await kv.put_many(values, ttl=ttl_s, raise_errors=False)
         return sum(not isinstance(result, KvError) for result in results.values())
 
     with running(3, store, storage_engine=engine) as cluster:

@@ -234,7 +234,7 @@ class PromiseWorkload:
         # The numbers are so large that neither a value nor a sum occurs twice.
         value = self._rng.randrange(1, 1 << 48) if f in ("write", "cas", "create", "incr") else None
         ttl_ms = KEEP_TTL if name in ("keep", "update") else round(step.ttl_s * 1000) if value or f == "touch" else 0
-        etag = {"cas": held, "drop": held, "incr existing": ANY_ETAG}.get(name)
+        etag = {"cas": held, "drop": held, "incr existing": ANY_ETAG, "keep": ANY_ETAG}.get(name)
         by, fields = client, {"etag": etag, "ttl_ms": ttl_ms, "is_final": is_final}
         if name in ("count", "list", "delete prefix"):  # these read a quorum without a round, and return no version
             by, fields["mode"] = "", "quorum"
@@ -249,7 +249,7 @@ class PromiseWorkload:
         log, index, key = self.log, call.index, call.key
         ttl: Any = "keep" if call.ttl_ms == KEEP_TTL else call.ttl_ms / 1000 or None
         if call.is_dependent:
-            options = {"create": True} if call.f == "create" else {"etag": call.etag}
+            options = {"create": True} if call.f == "create" else {"etag": None if name == "keep" else call.etag}
         match name:
             case "get":
                 item = await kv.get(key, timeout=timeout_s, **{each: options[each] for each in options if each != "w"})

@@ -83,7 +83,7 @@ async def test_keep_gives_a_new_key_the_default_and_a_permanent_key_none(kv: Any
     store = kv.store("short", ttl=10)
     await store.put("permanent", 0, ttl="never")
     assert (await store.put("permanent", 1, ttl="keep")).expires_at is None
-    for made in (await store.put("a", 1, ttl="keep"), await store.update("b", lambda _: 1, ttl="keep")):
+    for made in (await store.put("a", 1, ttl="keep", create=True), await store.update("b", lambda _: 1, ttl="keep")):
         assert made.expires_at == (await store.get(made.key)).expires_at == made.created_at + timedelta(seconds=10)
 
 

@@ -61,7 +61,7 @@ class Orchestrator:
 
     async def write(self, value=1):
         async with kvclient.connect(self.world.addresses, consistency="strong", timeout=2) as kv:
-            results = await kv.put_many(dict.fromkeys(KEYS, value))
+            results = await kv.put_many(dict.fromkeys(KEYS, value), raise_errors=False)
         assert [each for each in results.values() if isinstance(each, Exception)] == []
 
     async def change(self, what, node="", options=0):

@@ -123,7 +123,7 @@ def has_passed(timeout_s: float | None) -> bool:
 
 def read_many(kv: sync.Store, keys: Iterable[str], timeout_s: float | None = None) -> dict[str, Item | None]:
     """Read `keys` concurrently, and return their items by key. If any read fails, raise the first error."""
-    return kv.get_many(keys, timeout=timeout_s, raise_errors=True)
+    return kv.get_many(keys, timeout=timeout_s)
 
 
 def in_thread(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:

@@ -118,7 +118,7 @@ class ObjectCache:
             self._kv.delete_many(values)
         else:
             encoded = {key: self._codec.encode(value) for key, value in values.items()}
-            self._kv.put_many(encoded, ttl=to_ttl(timeout_s), raise_errors=True)
+            self._kv.put_many(encoded, ttl=to_ttl(timeout_s))
 
     def add(self, key: str, value: Any, timeout_s: float | None) -> bool:
         """Store an object if `key` does not exist, and return whether the key was missing."""

@@ -81,7 +81,7 @@ class KvnodeStore(
     ) -> None:
         entries = zip(keys, managed_entries, strict=True)
         values = {_key(collection, key): self._dump(collection, key, entry) for key, entry in entries}
-        await to_thread(self._kv, self._kv.put_many, values, ttl=_ttl(ttl), raise_errors=True)
+        await to_thread(self._kv, self._kv.put_many, values, ttl=_ttl(ttl))
 
     async def _delete_managed_entry(self, *, key: str, collection: str) -> bool:
         return await to_thread(self._kv, self._kv.pop, _key(collection, key)) is not None

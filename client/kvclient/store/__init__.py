@@ -31,9 +31,9 @@ class Store(ComputeCalls[V], TransactionCalls[V], IncrementCalls[V], WatchCalls[
       Both are raised to what the consistency level requires. A put or delete with a version check waits for the
       greatest of `w`, `r` and a majority. Strong calls, and those that are always strong, such as `incr` and `lock`,
       ignore the cluster's `w` and `r`. A `w` that the program sets raises their writes too.
-    - `ttl`: seconds until the key expires, greater than 0, or "never". **A write replaces the key's expiry**, so a
-      `put` or `update` without a `ttl` makes a key permanent unless the store has a default. Pass `ttl="keep"` to these
-      calls to keep the expiry.
+    - `ttl`: seconds until the key expires, greater than 0, or "never". **A put replaces the key's expiry**, so
+      one without a `ttl` makes a key permanent unless the store has a default. Pass `ttl="keep"` to keep the expiry.
+      `update` keeps it, unless the call, the handle, the client or the store gives a TTL.
     - `timeout`: seconds until the call gives up. The deadline is propagated to the replicas. If no timeout is set, a
       `put` of more than 256 KiB gets one more second for each MiB.
     - `exactly_once`: if True (the default), an eventual write is retried, on other nodes if necessary, until it is

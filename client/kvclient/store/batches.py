@@ -11,7 +11,7 @@ from kvclient.item import Item, V
 from kvclient.ops.listings import count_and_delete
 from kvclient.ops.requests.batch import Result, each, pipeline, unique_keys
 from kvclient.ops.requests.call import Call
-from kvclient.ops.requests.first_error import combined_outcome, raise_first_error, raise_write_error
+from kvclient.ops.requests.first_error import combined_outcome, raise_batch_error, raise_write_error
 from kvclient.ops.transactions.atomically import note_write
 from kvclient.options import (
     Concurrency,
@@ -39,7 +39,7 @@ class BatchCalls(KeyCalls[V]):
         timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
-        raise_errors: Literal[True],
+        raise_errors: Literal[True] = True,
     ) -> dict[str, Item[V] | None]: ...
 
     @overload
@@ -52,7 +52,7 @@ class BatchCalls(KeyCalls[V]):
         timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
-        raise_errors: bool | None = None,
+        raise_errors: bool,
     ) -> dict[str, Item[V] | KvError | None]: ...
 
     async def get_many(
@@ -64,16 +64,13 @@ class BatchCalls(KeyCalls[V]):
         timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
-        raise_errors: bool | None = None,
+        raise_errors: bool = True,
     ) -> dict[str, Item[V] | KvError | None] | dict[str, Item[V] | None]:
         """Read several keys concurrently, and return a dictionary with the item of each key.
 
-        Pass `raise_errors=True` unless you check each result, because a failed read otherwise gives its error as the
-        key's result.
-
         Example:
             await kv.put("price/tea", 3)
-            items = await kv.get_many(["price/tea", "price/milk"], consistency="strong", raise_errors=True)
+            items = await kv.get_many(["price/tea", "price/milk"], consistency="strong")
             print(items["price/tea"].value, items["price/milk"])  # prints: 3 None
 
         Up to 128 keys are read at once. The reads are independent and unordered; use `snapshot` for a consistent view.
@@ -88,15 +85,14 @@ class BatchCalls(KeyCalls[V]):
                 `DeadlineExceeded`.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
-            raise_errors: True raises the error of the first key that failed. False returns errors as values. None does
-                so too, and logs a warning, at most once a minute for each store.
+            raise_errors: If False, the result of a key that failed is its `KvError`, which the caller must check for.
 
         Returns:
-            For each key, its item, None if the key does not exist, or the `KvError` with which its read failed.
+            For each key, its item, or None if the key does not exist.
 
         Raises:
             InvalidRequest: `keys` is a single string, or `total_timeout` is invalid.
-            KvError: A read failed, and `raise_errors` is set.
+            KvError: The error of the first key whose read failed. `failed_keys` lists all such keys.
         """
         next_timeout = self._timeouts(timeout, total_timeout)
 
@@ -115,11 +111,43 @@ class BatchCalls(KeyCalls[V]):
                 "get",
                 {"consistency": consistency, "r": r, "max_age": 0},
             )
-        if raise_errors:
-            raise_first_error(found)
-        elif raise_errors is None:
-            self._context.batch_warnings.check("get_many", self._name, found, self._loop.time())
+        if raise_errors is not False:
+            raise_batch_error(found)
         return found
+
+    @overload
+    async def put_many(
+        self,
+        items: Mapping[str, V],
+        *,
+        create: bool = False,
+        consistency: Consistency | None = None,
+        concurrency: Concurrency | None = None,
+        r: int | None = None,
+        w: Copies | None = None,
+        ttl: PutTtl | None = None,
+        timeout: Seconds | None = None,
+        total_timeout: Seconds | None = None,
+        exactly_once: bool | None = None,
+        raise_errors: Literal[True] = True,
+    ) -> dict[str, Item[V]]: ...
+
+    @overload
+    async def put_many(
+        self,
+        items: Mapping[str, V],
+        *,
+        create: bool = False,
+        consistency: Consistency | None = None,
+        concurrency: Concurrency | None = None,
+        r: int | None = None,
+        w: Copies | None = None,
+        ttl: PutTtl | None = None,
+        timeout: Seconds | None = None,
+        total_timeout: Seconds | None = None,
+        exactly_once: bool | None = None,
+        raise_errors: bool,
+    ) -> dict[str, Item[V] | KvError]: ...
 
     async def put_many(
         self,
@@ -134,16 +162,14 @@ class BatchCalls(KeyCalls[V]):
         timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         exactly_once: bool | None = None,
-        raise_errors: bool | None = None,
-    ) -> dict[str, Item[V] | KvError]:
+        raise_errors: bool = True,
+    ) -> dict[str, Item[V] | KvError] | dict[str, Item[V]]:
         """Write several keys concurrently, and return a dictionary with the new item of each key.
 
-        Each key is a separate write, so some may be applied and others not; use `transact` for an atomic write. Pass
-        `raise_errors=True` unless you check each result, because a failed write otherwise gives its error as the key's
-        result.
+        Each key is a separate write, so some may be applied and others not; use `transact` for an atomic write.
 
         Example:
-            items = await kv.put_many({"price/tea": 3, "price/milk": 2}, raise_errors=True)
+            items = await kv.put_many({"price/tea": 3, "price/milk": 2})
             print(items["price/milk"].value)  # prints: 2
 
         Args:
@@ -162,15 +188,15 @@ class BatchCalls(KeyCalls[V]):
                 `DeadlineExceeded`.
             exactly_once: If True (the default), an eventual write is retried after a failure, and takes effect once.
                 False saves a round trip, but a node failure then raises `OutcomeUnknown`.
-            raise_errors: True raises the error of the first key that failed. False returns errors as values. None does
-                so too, and logs a warning, at most once a minute for each store.
+            raise_errors: If False, the result of a key that failed is its `KvError`, which the caller must check for.
 
         Returns:
-            For each key, the new item or the `KvError` with which its write failed.
+            For each key, the new item.
 
         Raises:
             InvalidRequest: `items` is not a mapping, or `total_timeout` is invalid.
-            KvError: A write failed, and `raise_errors` is set. All keys have been tried, and `outcome` covers them all.
+            KvError: The error of the first key whose write failed. All keys have been tried, `failed_keys` lists those
+                that failed, and `outcome` covers them all.
         """
         if not isinstance(items, Mapping):
             raise InvalidRequest(f"put_many takes a mapping of keys to values, not {items!r:.80}")
@@ -200,10 +226,8 @@ class BatchCalls(KeyCalls[V]):
             written = await self._write_many(items, prepare, "put", options)
         else:
             written = await each(items, one)
-        if raise_errors:
+        if raise_errors is not False:
             raise_write_error(written)
-        elif raise_errors is None:
-            self._context.batch_warnings.check("put_many", self._name, written, self._loop.time())
         if self._tracer is not None:
             self._tracer.note_outcome(combined_outcome(written))
         return written

@@ -43,7 +43,7 @@ class PrefixCalls(BatchCalls[V]):
         `complete=True` to include every write that a majority of the replicas has acknowledged.
 
         Example:
-            await kv.put_many({"user/ada": 1815, "user/bob": 1902, "user/cy": 1928}, raise_errors=True)
+            await kv.put_many({"user/ada": 1815, "user/bob": 1902, "user/cy": 1928})
             page = [item.key async for item in kv.scan("user/", limit=2, complete=True)]
             print(page)  # prints: ['user/ada', 'user/bob']
             async for item in kv.scan("user/", after=page[-1], complete=True):
@@ -149,7 +149,7 @@ class PrefixCalls(BatchCalls[V]):
         """Count the keys that start with `prefix`, without transferring values. More keys take more time.
 
         Example:
-            await kv.put_many({"job/1": "resize", "job/2": "email"}, raise_errors=True)
+            await kv.put_many({"job/1": "resize", "job/2": "email"})
             print(await kv.count("job/", complete=True))  # prints: 2
 
         Args:

@@ -63,8 +63,9 @@ class TransactionCalls(KeyCalls[V]):
                 loop, so it must not block or have side effects.
             default: A copy of this is passed to `function` if the key does not exist.
             r: Number of replicas to read from, if more than the quorum.
-            ttl: Seconds until the new value expires, "never", or "keep" as for `put`. None uses the store's TTL,
-                which is "never" unless configured, so an update removes the old value's expiry.
+            ttl: Seconds until the new value expires, "never" or "keep". None keeps the key's expiry, unless the
+                handle, the client or the store has a TTL, which then replaces it. "keep" applies that TTL only to a
+                new key.
             timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             operation_id: Idempotency key; a retry must pass the same function. To retry an update that raised
                 `OutcomeUnknown`, pass the id from that error. If the earlier update was applied, the call returns the
@@ -89,7 +90,7 @@ class TransactionCalls(KeyCalls[V]):
         first attempt. If `function` raises an exception in such a retry, the call therefore raises `OutcomeUnknown`.
         """
         self._defaults.follow_settings()
-        ttl_ms, keeps_ttl = self._defaults.put_ttl(ttl)
+        ttl_ms, keeps_ttl = self._defaults.update_ttl(ttl)
         timeout_s = self._defaults.timeout(timeout)
         w = self._update_w(r)
 
@@ -98,9 +99,8 @@ class TransactionCalls(KeyCalls[V]):
             return await KeyCalls.get(self, key, consistency="strong", r=r, timeout=left_s, max_age=0)
 
         name = self._defaults.row_name(key)
-        call = Update(
-            key, name, function, default, self._present, self._defaults.encode, read, r, w, ttl_ms, timeout_s, keeps_ttl
-        )
+        encode = self._defaults.encode
+        call = Update(key, name, function, default, self._to_update, encode, read, r, w, ttl_ms, timeout_s, keeps_ttl)
         try:
             item = await update.run(self._context, self._updates.take, call, operation_id)
             note_write(self._context, call.name)
@@ -108,6 +108,10 @@ class TransactionCalls(KeyCalls[V]):
         finally:  # updates are batched across sessions, so take the observed version from the client
             if version := self._context.seen.version(call.name):
                 self._seen.note(call.name, version)
+
+    def _to_update(self, item: Item) -> Item:
+        """Return the item whose value the function of an `update` gets. Raises OperationRefused."""
+        return self._present(item)
 
     def _update_w(self, r: int | None) -> int:
         """Return the W of the write of an `update` with the argument `r`. Raises InvalidRequest."""
@@ -221,6 +225,7 @@ class TransactionCalls(KeyCalls[V]):
             The result of the run of `function` that committed.
 
         Raises:
+            EtagMismatch: A put with `ttl="keep"` found no key. Nothing was changed.
             DeadlineExceeded: No run committed within `timeout`. Nothing was changed.
             LockNotAcquired: The lock of `lease` was lost or released. Nothing was changed.
             InvalidRequest: The result of `function` is a coroutine or a generator, whose code has not run. Also raised

@@ -105,7 +105,7 @@ def _ended_ns(operation: Operation) -> int:
     """Return the latest time at which an operation can make the key absent. A TTL has no bound, because
     clocks differ.
     """
-    return NEVER_NS if operation.ttl_ms else returned_ns(operation)
+    return NEVER_NS if operation.ttl_ms > 0 else returned_ns(operation)
 
 
 def _may_be_absent(operation: Operation) -> bool:

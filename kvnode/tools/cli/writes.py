@@ -40,7 +40,8 @@ if TYPE_CHECKING:
     "--ttl",
     type=Duration("never", "keep"),
     metavar="SECONDS|never|keep",
-    help="Time to live; keep leaves the key's current expiry. Default: the store's setting.",
+    help="Time to live; keep leaves the key's expiry, and exits with code 3 if there is no key."
+    " Default: the store's setting.",
 )
 @click.option("--file", type=click.File("rb"), help="Read the value from this file.")
 @click.option("--as", "kind", type=click.Choice(["json", "text", "bytes"]), help="Store the value as this type.")

@@ -40,7 +40,8 @@ def typed_sync_store(kv: kvclient.sync.Kv) -> None:
 async def typed_async_results(kv: kvclient.Kv) -> None:
     """Check that batches, snapshots, prefix watches and transactions keep the model of each store."""
     users, orders = kv.store("users", model=User), kv.store("orders", model=Order)
-    assert_type(await users.get_many(["ada"], raise_errors=True), dict[str, kvclient.Item[User] | None])
+    assert_type(await users.get_many(["ada"]), dict[str, kvclient.Item[User] | None])
+    assert_type(await users.put_many({}), dict[str, kvclient.Item[User]])
     assert_type(await users.snapshot(["ada"]), dict[str, kvclient.Item[User] | None])
     async for _, item in users.watch_prefix():
         assert_type(item, kvclient.Item[User] | None)
@@ -55,7 +56,8 @@ async def typed_async_results(kv: kvclient.Kv) -> None:
 def typed_sync_results(kv: kvclient.sync.Kv) -> None:
     """Check that the blocking client's batches, snapshots, prefix watches and transactions keep the models too."""
     users, orders = kv.store("users", model=User), kv.store("orders", model=Order)
-    assert_type(users.get_many(["ada"], raise_errors=True), dict[str, kvclient.Item[User] | None])
+    assert_type(users.get_many(["ada"]), dict[str, kvclient.Item[User] | None])
+    assert_type(users.put_many({}), dict[str, kvclient.Item[User]])
     assert_type(users.snapshot(["ada"]), dict[str, kvclient.Item[User] | None])
     for _, item in users.watch_prefix():
         assert_type(item, kvclient.Item[User] | None)

@@ -68,4 +68,6 @@ def split_arguments(step: Step) -> tuple[dict[str, Any], dict[str, Any]]:
     own = {name: options.pop(name) for name in list(options) if name in accepted and not step.on_handle}
     if "ttl" in accepted:
         own["ttl"] = step.ttl
+    if "raise_errors" in accepted:
+        own["raise_errors"] = False  # each key then has an outcome of its own
     return options, own | {name: EXTRAS[name] for name in step.also}

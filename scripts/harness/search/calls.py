@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from contextvars import ContextVar
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 import kvclient
@@ -56,6 +57,8 @@ class Call:
         self._cluster, self._start, self.type, self._locks = cluster, cluster.start, cluster.start.type, locks
         self.value = stored(self.type, step.value)
         defaults, self._arguments = split_arguments(step)
+        if (step.name, self.type) == ("update", "siblings"):
+            defaults["merge"] = itemgetter(-1)  # without one, several siblings would refuse the call
         self._client, self._store = client, client.store(cluster.store, **defaults)
         self.operation_id: kvclient.OperationId | str | None = None
         """The id that the call passes, or else the one that its error has reported."""
@@ -125,6 +128,8 @@ class Call:
         step = self.step
         ttl = None if f in _WITHOUT_TTL else step.ttl
         ttl_ms = KEEP_TTL if ttl == "keep" else 1000 * (ttl or 0)
+        if f == "write" and ttl == "keep":
+            fields["etag"] = ANY_ETAG  # the key must exist (R106)
         fields = {"client": step.by, "session": self._session, "ttl_ms": ttl_ms, **fields}
         self.indexes.append(self._recorder.invoke(f=f, key=key, value=value, **fields))
         self._open[key].append(self.indexes[-1])
@@ -309,7 +314,7 @@ async def _delete_prefix(call: Call) -> None:
 
 async def _incr(call: Call) -> None:
     step = call.step
-    if call.type == "value":
+    if call.type == "value" or step.name == "incr":
         call.begin("incr", call.key, step.value, etag=ANY_ETAG if "create" in step.also else None)
     else:
         call.begin_write("incr", call.key, step.value)
@@ -343,7 +348,7 @@ async def _update(call: Call) -> None:
         return call.value
 
     (call.begin_write if call.type == "siblings" else call.begin)("update", call.key, call.step.value)
-    item = await call.send(call.key, replace)
+    item = await call.send(call.key, replace, ttl=call.step.ttl or "never")
     if call.type == "value":
         # With an id, the call returns the current item, which may be that of a later write.
         call.end_with(call.key, int(found[-1] or 0) or None, None if call.operation_id else item.etag)

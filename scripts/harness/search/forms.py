@@ -90,7 +90,7 @@ def _forms(name: str, store_type: StoreType) -> Iterator[Step]:
         yield replace(step, on="a", parts=("swap",), expect=0)
         yield replace(step, on="a", parts=("add" if store_type == "value" else "put",))
         return
-    merges = store_type != "value" and (name in ("add", "incr") or (name, store_type) == ("update", "siblings"))
+    merges = store_type != "value" and (name == "add" or (name, store_type) == ("update", "siblings"))
     if call_kinds.CALLS[name].quorum is call_kinds.Quorum.STRONG and not merges:
         yield step
         return

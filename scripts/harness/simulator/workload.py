@@ -551,12 +551,13 @@ class Worker:
         responses: dict[str, Any]
         seen = dict(self._seen)
         if is_read:
-            responses = dict(await self._kv.get_many(act.keys, **options))
+            responses = dict(await self._kv.get_many(act.keys, raise_errors=False, **options))
         elif act.option == "at once":
             responses = await self._put_at_once(values, act.timeout_ms / 1000)
         else:
             items = {key: self._context.padded(value or "") for key, value in values.items()}
-            responses = dict(await self._kv.put_many(items, w=None if act.strong else _w(act), **options))
+            w_given = None if act.strong else _w(act)
+            responses = dict(await self._kv.put_many(items, w=w_given, raise_errors=False, **options))
         for key, response in responses.items():
             index = indexes[key]
             if isinstance(response, KvError):

@@ -6,39 +6,30 @@ import kvclient
 import kvclient.sync
 from kvclient.ops.listings import count_and_delete
 from kvclient.ops.requests.first_error import raise_write_error
-from kvclient.state.batch_warnings import INTERVAL_S, BatchWarnings
 
-ROWS = {"good": 1, "bad": float("nan")}
-
-
-async def test_returned_errors_are_logged_unless_the_caller_has_chosen(kv, caplog) -> None:
-    await kv.put_many({"good": 1})
-    await kv.put_many(ROWS, raise_errors=False)
-    await kv.get_many([1], raise_errors=False)
-    with pytest.raises(kvclient.InvalidRequest):
-        await kv.put_many(ROWS, raise_errors=True)
-    assert not caplog.messages
-    for _ in range(2):
-        assert isinstance((await kv.store("a").put_many(ROWS))["bad"], kvclient.InvalidRequest)
-        await kv.store("b", model=int).get_many([1])
-    assert [message.partition(" with ")[0] for message in caplog.messages] == [
-        "put_many failed for 1 of 2 keys in store 'a', first for 'bad'",
-        "get_many failed for 1 of 1 keys in store 'b', first for 1",
-    ]
+ROWS = {"good": 1.0, "bad": float("nan")}
 
 
-def test_the_sync_client_logs_returned_errors(served, caplog) -> None:
+@pytest.mark.parametrize("options", [{}, {"raise_errors": None}])
+@pytest.mark.parametrize("model", [None, float])
+async def test_a_batch_raises_an_error_that_names_the_failed_keys(kv, model, options) -> None:
+    store = kv.store("a", model=model)
+    with pytest.raises(kvclient.InvalidRequest, match="2 of 3 keys failed: 'bad', ''") as raised:
+        await store.put_many({**ROWS, "": 1.0}, **options)
+    assert (raised.value.failed_keys, raised.value.outcome) == (("bad", ""), "partial")
+    with pytest.raises(kvclient.InvalidRequest, match=r"7 of 8 keys failed: 0, 1, 2, 3, 4 and 2 more$") as raised:
+        await store.get_many(["good", *range(7)], **options)
+    assert raised.value.failed_keys == tuple(range(7))
+
+
+def test_the_sync_client_raises_unless_it_is_asked_for_the_errors(served) -> None:
     with kvclient.sync.connect(served.nodes[0].address) as kv:
-        kv.store("a").put_many(ROWS)
-        kv.store("b").get_many([1])
-    assert [message.split()[0] for message in caplog.messages] == ["put_many", "get_many"]
-
-
-def test_the_warning_is_repeated_after_its_interval(caplog) -> None:
-    warnings = BatchWarnings()
-    for now_s in (0, INTERVAL_S - 1, INTERVAL_S):
-        warnings.check("put_many", "a", {"k": kvclient.StoreFull("full")}, now_s)
-    assert len(caplog.messages) == 2
+        for call, given, bad in ((kv.put_many, ROWS, "bad"), (kv.get_many, ["good", ""], "")):
+            with pytest.raises(kvclient.InvalidRequest) as raised:
+                call(given)
+            assert raised.value.failed_keys == (bad,)
+            results = call(given, raise_errors=False)
+            assert [type(result) for result in results.values()] == [kvclient.Item, kvclient.InvalidRequest]
 
 
 @pytest.mark.parametrize("model", [None, int])
@@ -47,7 +38,7 @@ async def test_a_half_written_batch_is_partial(kv, model) -> None:
     await store.put("b", 1)
     for outcome in ("partial", "not applied"):
         with pytest.raises(kvclient.EtagMismatch) as raised:
-            await store.put_many(dict.fromkeys("abc", 2), create=True, raise_errors=True)
+            await store.put_many(dict.fromkeys("abc", 2), create=True)
         assert raised.value.outcome == outcome
         assert str(raised.value).endswith("the call has changed other keys") == (outcome == "partial")
     with pytest.raises(kvclient.InvalidRequest) as raised:

@@ -172,7 +172,7 @@ async def test_writes_accept_r_and_update_uses_it_for_its_read(cluster: Any, kv:
     await kv.update("k", lambda value: value + 1, r=3)
     assert [request.r for request in cluster.requests(m.Get)] == [3]
     assert isinstance((await kv.put_many({"a": 1}, **options))["a"], kvclient.Item)
-    assert isinstance((await kv.put_many({"a": 1}, r=4))["a"], kvclient.InvalidRequest)
+    assert isinstance((await kv.put_many({"a": 1}, r=4, raise_errors=False))["a"], kvclient.InvalidRequest)
     await kv.delete("k", **options)
 
 
@@ -234,12 +234,12 @@ async def test_transact_is_atomic_and_returns_the_resulting_item(cluster: Any, k
 @pytest.mark.slow
 async def test_batch_calls_return_a_result_or_an_error_per_key(cluster: Any, kv: kvclient.Kv) -> None:
     values = {f"k{number}": number for number in range(500)}
-    done = await kv.put_many({**values, "": 0, "bad": float("inf")}, consistency="strong")
+    done = await kv.put_many({**values, "": 0, "bad": float("inf")}, consistency="strong", raise_errors=False)
     assert list(done) == [*values, "", "bad"]
     assert all(done[key].value == value for key, value in values.items())
     assert isinstance(done[""], kvclient.InvalidRequest)
     assert isinstance(done["bad"], kvclient.InvalidRequest)
-    got = await kv.get_many([*values, "absent", "k1", ""])
+    got = await kv.get_many([*values, "absent", "k1", ""], raise_errors=False)
     assert {key: got[key].value for key in values} == values
     assert got["absent"] is None
     assert isinstance(got[""], kvclient.InvalidRequest)
@@ -251,8 +251,10 @@ async def test_batch_calls_end_at_the_total_timeout(cluster: Any, kv: kvclient.K
     """With 60 s per key and 0.5 s in total, requests in flight time out and the rest are never sent."""
     cluster.everywhere(lambda message: "hold")
     keys = [f"k{number}" for number in range(500)]
-    found = await kv.get_many(keys, timeout=60, total_timeout=0.5)
-    put = await kv.put_many(dict.fromkeys(keys, 1), timeout=60, total_timeout=0.5, exactly_once=False)
+    found = await kv.get_many(keys, timeout=60, total_timeout=0.5, raise_errors=False)
+    put = await kv.put_many(
+        dict.fromkeys(keys, 1), timeout=60, total_timeout=0.5, exactly_once=False, raise_errors=False
+    )
     assert all(isinstance(error, kvclient.DeadlineExceeded) for error in found.values())
     assert {type(error) for error in put.values()} == {kvclient.OutcomeUnknown, kvclient.DeadlineExceeded}
     assert len(cluster.requests()) < 500

@@ -35,8 +35,8 @@ def traced(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Any, Any]]:
 @pytest.mark.extras
 async def test_the_span_of_a_batch_has_the_outcome_of_all_keys(cluster: Any, traced: Any) -> None:
     async with kvclient.connect(cluster.nodes[0].address, tracing=True) as kv:
-        await kv.put_many({"k": 1, "": 2})
-        await kv.put_many({"": 2})
+        await kv.put_many({"k": 1, "": 2}, raise_errors=False)
+        await kv.put_many({"": 2}, raise_errors=False)
     assert [span.attributes["kvnode.outcome"] for span in traced[1].get_finished_spans()] == ["partial", "not applied"]
 
 

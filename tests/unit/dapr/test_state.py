@@ -443,6 +443,15 @@ async def test_a_bulk_response_is_limited_to_the_maximum_size(
     assert isinstance(found[6], StateError) if copies == 1 else found[6] is None
 
 
+async def test_an_increment_of_a_counter_is_strong(make_cluster: Any) -> None:
+    cluster = make_cluster(merging=("counter",))
+    await cluster.start()
+    store = StateStore(await cluster.connect(), DaprStore("dapr", "counter"))
+    assert (await store.increment(Save("k", b"2"), 2)).data == b"2"
+    assert [request.action for request in cluster.requests(m.Mutate)] == [m.ADD]
+    await cluster.close()
+
+
 @pytest.mark.parametrize("word", ["true", "false"])
 async def test_a_read_returns_the_latest_sibling_or_all_of_them(make_cluster: Any, word: str) -> None:
     cluster = make_cluster(merging=("siblings",))

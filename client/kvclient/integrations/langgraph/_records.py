@@ -186,7 +186,7 @@ class Records:
         parts = -(-size // min(PART_BYTES_MAX, self.kv.value_bytes_max))
         blob = Blob(owner, sha256(data).hexdigest(), parts, size, encoding)
         pieces = (bytes(data[size * part // parts : size * (part + 1) // parts]) for part in range(parts))
-        self.kv.put_many(dict(zip(place.blob_keys(blob), pieces, strict=True)), ttl="never", raise_errors=True)
+        self.kv.put_many(dict(zip(place.blob_keys(blob), pieces, strict=True)), ttl="never")
         return blob
 
     def read_blobs(self, place: Place, blobs: Iterable[Blob]) -> list[Serialized]:

@@ -11,7 +11,6 @@ from kvclient.net.routing.pool import ConnectionPool
 from kvclient.operation_ids import IssuedIds
 from kvclient.options import Options
 from kvclient.recording import Hook
-from kvclient.state.batch_warnings import BatchWarnings
 from kvclient.state.hot_keys import IN_FLIGHT_MAX, HotKeys
 from kvclient.state.large_values import LargeValues
 from kvclient.state.locks import Locks
@@ -44,9 +43,6 @@ class ClientContext:
         self.locks = Locks()
         self.store_names = StoreNames()
         self.hook = Hook()
-        self.batch_warnings = BatchWarnings()
-        self.warned_counters: set[str] = set()
-        """The counter stores in which `incr` has warned that its sums can repeat."""
         self._owner = pool.new_owner()
         """Closes the connections once no store, call or lease uses this context. The pool must not refer to it."""
         pool.on_new_cluster = partial(_forget_cluster, self.seen, self.cache, self.locks)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar, cast
+from typing import Final, TypeVar, cast
 
 from kvclient.errors import KvError, Outcome
 
 Key = TypeVar("Key")
 T = TypeVar("T")
+KEYS_NAMED_MAX: Final = 5
+"""How many failed keys a message names. `failed_keys` has them all."""
 
 
 def raise_first_error(results: Mapping[Key, T | KvError]) -> dict[Key, T]:
@@ -21,10 +23,23 @@ def raise_first_error(results: Mapping[Key, T | KvError]) -> dict[Key, T]:
     return cast("dict[Key, T]", results)
 
 
-def raise_write_error(results: Mapping[Key, object]) -> None:
-    """Raise the first error among the `results` of writes, if there is one, with the outcome of them all."""
+def raise_batch_error(results: Mapping[str, object]) -> None:
+    """Raise the first error among the `results` of a program's keys, if there is one, naming all that failed."""
+    failed = {key: result for key, result in results.items() if isinstance(result, KvError)}
+    if not failed:
+        return
+    error = next(iter(failed.values()))
+    error.failed_keys = tuple(failed)
+    named = ", ".join(f"{key!r:.80}" for key in error.failed_keys[:KEYS_NAMED_MAX])
+    rest = f" and {len(failed) - KEYS_NAMED_MAX} more" if len(failed) > KEYS_NAMED_MAX else ""
+    error.args = (f"{error}; {len(failed)} of {len(results)} keys failed: {named}{rest}", *error.args[1:])
+    raise error
+
+
+def raise_write_error(results: Mapping[str, object]) -> None:
+    """Like `raise_batch_error`, for writes. The error has the outcome of them all."""
     try:
-        raise_first_error(results)
+        raise_batch_error(results)
     except KvError as error:
         widen_outcome(error, combined_outcome(results))
         raise

@@ -13,7 +13,7 @@ from kvclient.errors import EtagMismatch
 from kvclient.item import UNDECODED, Item, Times, item_from_body
 from kvclient.ops.requests.mutation import Mutation
 from kvclient.state.session import SessionVersions
-from kvclient.wire.client_messages import ADD, CHECK_ABSENT, PUT_KEEP_TTL, Applied, Conflict
+from kvclient.wire.client_messages import ADD, CHECK_ABSENT, CHECK_PRESENT, PUT_KEEP_TTL, Applied, Conflict
 from kvclient.wire.integers import integer_content
 from kvclient.wire.values import Version, body_version, name_hash
 
@@ -78,6 +78,9 @@ def mismatch(seen: SessionVersions, key: str, change: Mutation, conflict: Confli
     if change.check == CHECK_ABSENT and current is not None:
         text = f"{key!r:.80} in store {store!r} already exists (ETag {current.etag}): read it before retrying"
         return EtagMismatch(text, current, key)
+    if change.check == CHECK_PRESENT and current is None:
+        text = f"{key!r:.80} in store {store!r} does not exist, so it has no expiry to keep"
+        return EtagMismatch(f"{text}: to create it, give the write a TTL, or 'never'", None, key)
     found = "does not exist" if current is None else f"has the ETag {current.etag}"
     expected = f"but {change.etag} was expected" if change.etag else "which fails a condition of this write"
     return EtagMismatch(f"{key!r:.80} in store {store!r} {found}, {expected}: read it before retrying", current, key)

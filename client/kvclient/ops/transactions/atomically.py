@@ -36,8 +36,17 @@ from kvclient.options import PutTtl
 from kvclient.recording import TransactionObserver
 from kvclient.state.session import SessionVersions
 from kvclient.transaction import OPERATIONS_MAX, Delete, Operation, Put
-from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, KEEP, Get
-from kvclient.wire.values import NO_VERSION, body_version
+from kvclient.wire.client_messages import (
+    CHECK_ABSENT,
+    CHECK_ETAG,
+    CHECK_NONE,
+    CHECK_PRESENT,
+    KEEP,
+    PUT,
+    PUT_KEEP_TTL,
+    Get,
+)
+from kvclient.wire.values import NO_VERSION, body_is_absent, body_version
 
 Key = TypeVar("Key")
 Found = TypeVar("Found")
@@ -96,6 +105,14 @@ class _Touched:
             return item_from_body(self.part.key, self.body or b"")
         return Item(self.part.key, NO_VERSION, written.content, expires_ms=0, created_ms=0) if written.content else None
 
+    def write(self, part: KeySteps) -> None:
+        """Replace the buffered write. If the new one keeps the expiry, it keeps that of a buffered put."""
+        action, _, _, content, _ = part.steps[0]
+        if action == PUT_KEEP_TTL and (earlier := self.part.last_write) is not None and earlier.action == PUT:
+            steps = [(PUT, CHECK_NONE, "", content, earlier.ttl_ms)]
+            part = KeySteps(part.label, part.key, part.name, steps, part.present, part.w)
+        self.part = part
+
     @property
     def is_sent(self) -> bool:
         """Whether the commit includes this key."""
@@ -111,6 +128,8 @@ class _Touched:
         if self.is_checked:
             read = item_from_body(self.part.key, self.body or b"")
             check, etag = (CHECK_ABSENT, "") if read is None else (CHECK_ETAG, read.etag)
+        elif check == CHECK_PRESENT and self.body is not None and body_is_absent(self.body):
+            check = CHECK_NONE  # the function knows that it creates the key
         part = self.part
         return KeySteps(part.label, part.key, part.name, [(action, check, etag, content, ttl_ms)], part.present, part.w)
 
@@ -207,7 +226,8 @@ class Transaction(Generic[V]):
             key: The key, 1 to 1,024 bytes in UTF-8.
             value: `bytes` or a JSON-compatible value, or an instance of the store's model.
             ttl: Seconds until the key expires, "never", or "keep" for the key's current expiry. None uses the store's
-                default.
+                default. With "keep", the key must exist, unless the transaction has read it as absent. Otherwise
+                `atomically` raises `EtagMismatch`.
 
         Raises:
             InvalidRequest: An argument is invalid, or the transaction has ended.
@@ -227,7 +247,7 @@ class Transaction(Generic[V]):
 
     def _write(self, key: str, operation: Operation) -> None:
         part = self._part(key, operation)
-        self._run.setdefault(part.name, _Touched(part)).part = part
+        self._run.setdefault(part.name, _Touched(part)).write(part)
 
     def _part(self, key: Any, *operations: Operation) -> KeySteps:
         if self._run.is_over:
@@ -368,10 +388,13 @@ class TxnRetryLoop:
             else:
                 written = await self._lease.run(parts, left_s, None, self._began_s)
         except EtagMismatch as lost:
+            refused = next(part for part in parts if part.label == lost.key)
+            if refused.steps[0][1] == CHECK_PRESENT and await self._are_reads_current():
+                raise  # another run would repeat the put of an absent key with `ttl="keep"`
             self._last_conflict = lost
             self._conflicts = self._conflicts + 1
             self._took_s = left_s - self._left_s()
-            name = next(part.name for part in parts if part.label == lost.key)
+            name = refused.name
             if not await self._acquire_key_lock(self._context.locks.keys.setdefault(name, asyncio.Lock())):
                 await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / self._conflicts)
             return None
@@ -405,6 +428,11 @@ class TxnRetryLoop:
             self._reread = _unwrap(await each(read, self._fetch))
         self._conflicts += self._reread != read
         return self._reread == read
+
+    async def _are_reads_current(self) -> bool:
+        """Return whether every key that the function read is still unchanged."""
+        read = {name: touched.body for name, touched in self._run.items() if touched.is_checked}
+        return _unwrap(await each(read, self._fetch)) == read
 
     async def _read_locked(self, read: dict[bytes, bytes | None]) -> bool:
         """Reread the keys of the dictionary `read` while they are locked on the nodes. Return True on success.

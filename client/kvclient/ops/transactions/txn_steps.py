@@ -17,6 +17,7 @@ from kvclient.transaction import Add, BoundedAdd, Check, Delete, Operation, Oper
 from kvclient.wire.client_messages import (
     ADD,
     CHECK_NONE,
+    CHECK_PRESENT,
     DELETE,
     KEEP,
     PUT,
@@ -48,5 +49,7 @@ def _step(operation: Operation, ttl_ms: int, put_check: int) -> Step:
     is_default = operation.etag is None and operation.create is None
     check = put_check if is_default else select_check(operation.etag, operation.create)
     ttl_ms, is_kept = parse_put_ttl(operation.ttl, ttl_ms)
+    if is_kept and check == CHECK_NONE:
+        check = CHECK_PRESENT  # an absent key has no expiry to keep (R106)
     action = PUT_KEEP_TTL if is_kept else PUT
     return action, check, etag_on_wire(operation.etag), contents.encode(operation.value), ttl_ms

@@ -263,7 +263,7 @@ class _KeyQueue:
 
     def _deliver_results(self, batch: list[Update], version: Version, issued_at_ms: int) -> None:
         """After a successful write, complete each call with its own item or exception."""
-        # Expiries follow the order of the calls, because `ttl="keep"` inherits from the previous call.
+        # Expiries follow the order of the calls, because a kept expiry is that of the previous call.
         expiries: dict[Update, int] = {}
         expires_ms = None if self._base is None else item_expires_ms(self._base)
         for call in batch:

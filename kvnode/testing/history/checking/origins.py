@@ -134,9 +134,10 @@ def _implied_values(calls: Sequence[Call]) -> Iterator[Value]:
         if each.is_strong and each.call_ns > replaced_ns:
             continue
         was_deleted_since = each.f == "create" and not each.result and each.saw is ABSENT
+        hides_what_it_kept = each.ttl_ms == KEEP_TTL and each.f != "update"  # an update reports what it found
         if each.f == "incr" and each.result and isinstance(each.saw, int):
             yield each.saw - amount(each)
-        elif each.f in ("exists", "touch") or each.etag == ANY_ETAG or each.ttl_ms == KEEP_TTL or was_deleted_since:
+        elif each.f in ("exists", "touch") or each.etag == ANY_ETAG or hides_what_it_kept or was_deleted_since:
             yield _UNSEEN
 
 

@@ -121,7 +121,7 @@ def find_cycle(
 def _positions(calls: Sequence[Call], certain: Sequence[Call], setup: Setup) -> Iterator[tuple[Position, Call]]:
     """Yield the calls on a key whose place among its versions is known."""
     operations = [call.operation for call in calls if call.operation.status != "fail"]
-    may_vanish = setup.may_evict or any(each.f in ("delete", "pop") or each.ttl_ms for each in operations)
+    may_vanish = setup.may_evict or any(each.f in ("delete", "pop") or each.ttl_ms > 0 for each in operations)
     has_weak_writes = any(each.f == "compute" or (each.may_change and not each.is_strong) for each in operations)
     # After a purge, only a strong write is sure to get a greater version than the earlier ones (R8, R36).
     are_all_ordered = not (may_vanish and has_weak_writes)

@@ -24,7 +24,16 @@ from kvclient.ops.transactions.transact import KeySteps
 from kvclient.ops.updates.update import Update
 from kvclient.options import parse_max_age_s
 from kvclient.recording import Step
-from kvclient.wire.client_messages import ADD, CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, DELETE, KEEP, PUT_KEEP_TTL
+from kvclient.wire.client_messages import (
+    ADD,
+    CHECK_ABSENT,
+    CHECK_ETAG,
+    CHECK_NONE,
+    CHECK_PRESENT,
+    DELETE,
+    KEEP,
+    PUT_KEEP_TTL,
+)
 from kvnode.testing.checker.operation import ANY_ETAG, KEEP_TTL, Function
 from kvnode.testing.history.recording import callers
 from kvnode.testing.history.recording.recorder import CRDTS, Pending, Recorder
@@ -35,7 +44,12 @@ Run = Callable[[], Awaitable[Any]]
 """Makes the call that a wrapper has intercepted."""
 Arguments = Mapping[str, Any]
 
-_PUTS: Final[dict[int, Function]] = {CHECK_NONE: "write", CHECK_ETAG: "cas", CHECK_ABSENT: "create"}
+_PUTS: Final[dict[int, Function]] = {
+    CHECK_NONE: "write",
+    CHECK_PRESENT: "write",
+    CHECK_ETAG: "cas",
+    CHECK_ABSENT: "create",
+}
 _NAMED_UPDATE: Final = Reason("operation_ids", "the result of an update with operation_id= is not checked")
 _STEPS: Final = Reason("steps", "a transaction with Add or several steps on one key is not checked")
 _KEEP_ALIVE: Final = Reason("keep_alive", "the keys of keep_alive are not checked")

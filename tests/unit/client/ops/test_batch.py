@@ -50,7 +50,7 @@ async def test_each_key_of_a_batch_has_its_own_outcome_and_retries(cluster: Any,
     await kv.put("taken", 0, consistency="strong")
     node = cluster.primary("k")
     node.rule = lambda message: node.DROP if message.name == b"default\0k" else None
-    written = await kv.put_many({"k": 1, "": 2, "taken": 3, "j": {4}, "i": 5}, create=True)
+    written = await kv.put_many({"k": 1, "": 2, "taken": 3, "j": {4}, "i": 5}, create=True, raise_errors=False)
     kinds = [kvclient.Item, kvclient.InvalidRequest, kvclient.EtagMismatch, kvclient.InvalidRequest, kvclient.Item]
     assert [type(result) for result in written.values()] == kinds
     found = await kv.get_many(["i", "k", "j"], consistency="strong")

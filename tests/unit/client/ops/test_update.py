@@ -43,7 +43,7 @@ async def test_concurrent_updates_of_a_key_share_a_write(cluster: Any, kv: kvcli
     assert [item.value for item in items] == list(range(1, 1001))
     assert len(cluster.requests(m.Mutate)) < 100
     assert [item.version for item in items] == sorted({item.version for item in items})
-    assert items[-2].expires_at is None
+    assert items[0].expires_at is None
     assert items[-1].expires_at is not None
     assert await kv.get("n") == items[-1]
 
