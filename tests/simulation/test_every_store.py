@@ -40,16 +40,18 @@ def value(store, number):
 
 @every_store
 @pytest.mark.parametrize("level", ["eventual", "quorum", "session", "strong"])
-def test_every_put_and_update_replaces_the_ttl(name, level):
+def test_a_put_replaces_the_ttl_and_an_update_keeps_it(name, level):
     async def scenario(sim, ada, bob):
         one = value(ada, 1)
         await ada.put_many(dict.fromkeys(["left", "put", "updated"], one), ttl=1, raise_errors=True)
         await ada.put("put", one)
         await ada.update("updated", lambda current: value(ada, 2))
-        await asyncio.sleep(1.5)
+        await asyncio.sleep(0.5)
+        assert (await bob.get("updated")).value == value(ada, 2)
+        await asyncio.sleep(1)
         assert await bob.get("left") is None
         assert (await bob.get("put")).value == one
-        assert (await bob.get("updated")).value == value(ada, 2)
+        assert await bob.get("updated") is None
 
     run(scenario, name, consistency=level)
 
@@ -95,19 +97,14 @@ def test_concurrent_updates_are_applied_in_turn_or_kept_as_siblings(name, config
 
 @every_store
 @pytest.mark.parametrize("level", ["eventual", "quorum", "strong"])
-def test_incr_returns_unique_sums_or_warns_once_or_is_refused(name, level, caplog):
+def test_incr_returns_unique_sums_or_is_refused(name, level):
     async def scenario(sim, ada, bob):
         if ada.type in ("set", "siblings"):
             with pytest.raises(kvclient.InvalidRequest):
                 await ada.incr("k")
             return
         items = await asyncio.gather(*(store.incr("k") for store in (ada, bob) * 20))
-        warnings = [text for text in caplog.messages if "incr" in text]
-        if ada.type == "counter" and level != "strong":
-            assert len(warnings) == 2, "one from each client"
-        else:
-            assert not warnings
-            assert sorted(item.value for item in items) == list(range(1, 41))
+        assert sorted(item.value for item in items) == list(range(1, 41))
 
     run(scenario, name, consistency=level)
 

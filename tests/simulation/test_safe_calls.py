@@ -156,6 +156,7 @@ def test_a_transaction_runs_again_if_an_outdated_read_led_it_to_keep_an_expiry(o
     # The commit finds the old login missing, which must not reach the caller, because a new run succeeds.
     async def scenario(kv: Any, sim: Simulation) -> None:
         async def change(tx: Any) -> None:
+            await tx.get("settings")  # this becomes the primary, so the other two keys are checked side by side
             login = (await tx.get("current")).value
             if login == old:
                 await other.transact({"current": Put("new"), old: kvclient.Delete(), "new": Put(0)})
