@@ -118,9 +118,10 @@ def plan_read(settings: StoreSettings, options: Options) -> ReadPlan:
 def plan_listing(level: str, read: ReadPlan, complete: bool | None) -> ReadPlan:
     """Return the parameters of a scan or count, in a store whose gets have this `level` and the parameters `read`.
 
-    A strong listing is complete: it reads at least a read quorum (R71).
+    A strong listing is complete: it reads at least a read quorum (R71). So is one in a session, because the client
+    could not tell that a single replica lacks a key which the session has written.
     """
-    if complete is None and level != "strong":
+    if complete is None and level not in _STRONG_LEVELS:
         return read if read.r > 1 or level == "quorum" else ONE_REPLICA
     return ReadPlan(strong=1, r=read.r) if complete or complete is None else ONE_REPLICA
 

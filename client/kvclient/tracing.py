@@ -73,12 +73,6 @@ def expecting(*refusals: type[Exception]) -> Iterator[None]:
         _expected.reset(token)
 
 
-def note_level(level: str) -> None:
-    """Record that the running call continues at another consistency level, if it has a span."""
-    if (span := _call_span.get()) is not None:
-        span.set_attribute(_LEVEL, level)
-
-
 class Tracer:
     """Creates the spans of one store's calls."""
 

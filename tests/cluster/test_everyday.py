@@ -69,7 +69,7 @@ def test_the_commands_use_the_cluster_and_store_of_the_url(url: str, monkeypatch
 @pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize(("command", "printed"), [("scan", "only"), ("count", "1")])
-def test_listing_a_strong_store_without_a_quorum_warns(
+def test_listing_a_strong_store_without_a_quorum_fails(
     url: str, monkeypatch: pytest.MonkeyPatch, command: str, printed: str
 ) -> None:
     with kvclient.sync.connect(url) as kv:
@@ -78,10 +78,9 @@ def test_listing_a_strong_store_without_a_quorum_warns(
     monkeypatch.setattr("kvclient.net.routing.routing_table.Table.remaining", lambda *_: 4)
     monkeypatch.setenv("KVNODE_URL", f"{url}{'&' if '?' in url else '?'}consistency=strong")
     line = f"{command} --store listed --timeout 2"
-    default, eventual = run(line), run(f"{line} --no-complete")
-    assert (default.stdout.strip(), eventual.stdout.strip(), eventual.stderr) == (printed, printed, "")
-    assert "is not complete" in default.stderr
-    assert isinstance(run(f"{line} --complete").exception, kvclient.QuorumUnreachable)
+    eventual = run(f"{line} --no-complete")
+    assert (eventual.stdout.strip(), eventual.stderr) == (printed, "")
+    assert isinstance(run(line).exception, kvclient.QuorumUnreachable)
 
 
 @pytest.mark.slow

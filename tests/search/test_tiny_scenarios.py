@@ -9,6 +9,7 @@ from contextlib import closing
 import pytest
 
 import kvclient
+from kvclient.consistency import ONE_REPLICA
 from kvnode.server.coordinator.eventual.replication import Replication
 from scripts.harness.search.calls import CALLS
 from scripts.harness.search.cluster import Cluster
@@ -86,11 +87,12 @@ def test_a_hold_keeps_a_write_from_a_replica_until_it_is_released(runner, point)
 @pytest.mark.sampled(1)
 @pytest.mark.patches
 @pytest.mark.parametrize("call", ["scan a level=quorum", "count a level=strong", "delete_prefix a"])
-def test_a_listing_may_miss_a_write_only_if_it_warns(runner, monkeypatch, call) -> None:
+def test_a_listing_must_not_miss_a_write_that_its_level_promises(runner, monkeypatch, call) -> None:
     """R215: the client reaches only the replica that lacks the write."""
     script = parse(f"start absent w=2 r=2\nput a value=100 by=only-n1 hold=n1>n2\n{call} by=only-n2 ms=1500")
     assert not runner.run(script).failure
-    monkeypatch.setattr("kvclient.ops.listings.scan.warn_incomplete", lambda *arguments: None)
+    for plan in ("_listing", "_delete_listing"):
+        monkeypatch.setattr(f"kvclient.store.prefixes.PrefixCalls.{plan}", lambda *arguments: ONE_REPLICA)
     assert runner.run(script).check == "quorum"
 
 

@@ -77,19 +77,6 @@ async def test_ls_does_not_read_the_keys_of_a_large_folder(kv, sim):
     assert 0 < pages(sim) - before <= 3 * 3  # one page for each entry, from each node
 
 
-@pytest.mark.slow
-def test_ls_without_a_quorum_warns_once(caplog):
-    async def scenario(kv, sim):
-        await fill(kv, [f"{folder}/{number}" for folder in "abc" for number in range(40)], w=3)
-        await asyncio.sleep(1)
-        sim.faults.kill("n1")
-        sim.faults.kill("n2")
-        assert await keys(kv.ls()) == ["a/", "b/", "c/"]
-
-    simulated(scenario)()
-    assert caplog.text.count("is not complete") == 1
-
-
 @simulated
 async def test_scan_and_count_select_the_keys_that_match(kv, sim):
     await fill(kv, ["u:1:cart", "u:1:name", "u:2:cart", "u:3:cart", "v:1:cart"])

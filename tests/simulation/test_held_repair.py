@@ -121,7 +121,7 @@ async def test_looking_at_a_key_repairs_nothing_and_predicts_the_next_read(world
 
 @pytest.mark.parametrize("level", ["eventual", "strong"])
 @inside(held)
-async def test_a_listing_without_r_replicas_still_reads_a_majority(world, level, caplog):
+async def test_a_listing_without_r_replicas_fails(world, level):
     """R215."""
     await world.serving(0, 1, 2)
     faults = SimulatedFaults(world, lambda text: None)
@@ -133,5 +133,6 @@ async def test_a_listing_without_r_replicas_still_reads_a_majority(world, level,
     faults.kill("n1")
     async with kvclient.connect(world.addresses, consistency=level, r=3) as kv:
         assert await kv.count(complete=False) < 2 * len(KEYS)
-        assert (len([item async for item in kv.scan("scan/")]), await kv.count("count/")) == (len(KEYS), len(KEYS))
-    assert caplog.text.count("is not complete") == 2
+        for listing in (anext(kv.scan("scan/")), kv.count("count/"), kv.delete_prefix("scan/")):
+            with pytest.raises(kvclient.QuorumUnreachable, match="fewer than 3 replicas"):
+                await listing

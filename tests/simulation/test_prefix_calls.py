@@ -12,14 +12,12 @@ from kvclient import Delete, Put, QuorumUnreachable
 from kvclient.consistency import ONE_REPLICA, READ_QUORUM
 from kvclient.ops.listings import delete_listing
 from kvclient.ops.listings.own_writes import OwnWrites
-from kvclient.ops.listings.scan import QUORUM_WAIT_S
 from kvclient.store.prefixes import PrefixCalls
 from kvclient.testing import Simulator
 from kvnode.config import local
 from kvnode.server import messages as m
 
 KEYS = [f"k{number:02}" for number in range(20)]
-INCOMPLETE = "is not complete and may miss acknowledged writes"
 
 
 def run(scenario, *arguments, nodes=3, **options):
@@ -64,14 +62,21 @@ async def counts_after_transactions(kv, sim):
     assert await kv.count("k") == 5
 
 
-async def delete_after_a_transaction(kv, sim):
+async def delete_after_a_transaction(kv, sim, w=None):
     await kv.transact(dict.fromkeys(KEYS, Put(1)))
-    assert [await kv.delete_prefix("k"), await kv.delete_prefix("k")] == [20, 0]
+    assert [await kv.delete_prefix("k", w=w), await kv.delete_prefix("k", w=w)] == [20, 0]
     await assert_nothing_returns(kv, sim)
 
 
+async def weak_delete_after_a_transaction(kv, sim):
+    await delete_after_a_transaction(kv, sim, w=1)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("scenario", [scans_after_transactions, counts_after_transactions, delete_after_a_transaction])
+@pytest.mark.parametrize(
+    "scenario",
+    [scans_after_transactions, counts_after_transactions, delete_after_a_transaction, weak_delete_after_a_transaction],
+)
 @pytest.mark.parametrize(("level", "nodes"), [("eventual", 3), ("eventual", 5), ("session", 3), ("strong", 3)])
 def test_prefix_calls_see_the_clients_own_transaction(scenario, level, nodes):
     run(scenario, nodes=nodes, consistency=level)
@@ -174,47 +179,61 @@ async def strong_scans_after_another_clients_transaction(kv, sim):
 
 
 @pytest.mark.slow
-def test_a_scan_or_count_of_a_strong_store_is_complete(caplog):
+def test_a_scan_or_count_of_a_strong_store_is_complete():
     run(strong_scans_after_another_clients_transaction)
-    assert INCOMPLETE not in caplog.text
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["dead", "cut off"])
-def test_without_a_quorum_complete_decides_and_the_default_warns(caplog, fault):
+@pytest.mark.parametrize(
+    "options", [{"consistency": "strong"}, {"consistency": "session"}, {"consistency": "quorum"}, {"r": 2}], ids=str
+)
+def test_a_listing_without_the_replicas_of_its_level_fails_unless_complete_is_false(fault, options):
     async def scenario(kv, sim):
         await kv.put_many(dict.fromkeys(KEYS, 1), raise_errors=True)
         await asyncio.sleep(1)
         sim.faults.kill("n1", "n2") if fault == "dead" else sim.faults.partition("n1/n2/n3")
         await asyncio.sleep(8)
         assert (await keys(kv, complete=False), await kv.count("k", complete=False)) == (KEYS, 20)
-        assert INCOMPLETE not in caplog.text
-        began = sim.now
-        assert (await values(kv), await kv.count("k")) == (dict.fromkeys(KEYS, 1), 20)
-        assert sim.now - began < 1
-        assert caplog.text.count(INCOMPLETE) == 2
-        for call in (keys(kv, complete=True), kv.count("k", complete=True)):
+        for call in (
+            values,
+            keys,
+            lambda kv: kv.count("k"),
+            lambda kv: kv.count(match="k*"),
+            lambda kv: anext(kv.ls()),
+        ):
             with pytest.raises(QuorumUnreachable):
-                await call
+                await call(kv)
 
-    run(scenario, consistency="strong")
+    run(scenario, **options)
 
 
 @pytest.mark.slow
-def test_a_scan_waits_briefly_for_dead_replicas_while_the_other_nodes_have_a_majority(caplog):
-    """R140: no node reports that it is cut off, so the client cannot tell that the replicas are still down."""
-
+@pytest.mark.parametrize(
+    ("store", "value", "w"), [("default", 1, None), ("default", 1, 2), ("sets", ["a"], None), ("counters", 1, 1)]
+)
+def test_delete_prefix_fails_if_it_can_list_only_a_replica_that_lacks_the_keys(store, value, w):
     async def scenario(kv, sim):
-        await kv.put_many(dict.fromkeys(KEYS, 1), raise_errors=True)
-        await asyncio.sleep(1)
+        sim.faults.kill("n3")
+        await kv.store(store).put_many(dict.fromkeys(KEYS, value), raise_errors=True)
+        sim.faults.kill("n1", "n2")
+        sim.faults.restart("n3")
+        await asyncio.sleep(10)
+        with pytest.raises(QuorumUnreachable):
+            await kv.store(store).delete_prefix("k", w=w)
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_delete_prefix_with_one_copy_needs_one_replica():
+    async def scenario(kv, sim):
+        await kv.put_many(dict.fromkeys(KEYS, 1), w=3, raise_errors=True)
         sim.faults.kill("n1", "n2")
         await asyncio.sleep(8)
-        began = sim.now
-        assert (await keys(kv), await kv.count("k")) == (KEYS, 20)
-        assert sim.now - began < 2 * QUORUM_WAIT_S + 0.5
+        assert await kv.delete_prefix("k", w=1) == 20
 
-    run(scenario, nodes=5, consistency="strong")
-    assert caplog.text.count(INCOMPLETE) == 2
+    run(scenario)
 
 
 @pytest.mark.slow
@@ -222,7 +241,7 @@ def test_a_scan_waits_briefly_for_dead_replicas_while_the_other_nodes_have_a_maj
     ("options", "expected"),
     [({"limit": 50}, range(50)), ({"reverse": True, "after": "k0009", "before": "k0058"}, range(57, 9, -1))],
 )
-def test_a_strong_scan_that_loses_its_quorum_returns_each_key_once(caplog, options, expected):
+def test_a_strong_scan_that_loses_a_replica_returns_each_key_once(options, expected):
     many = [f"k{number:04}" for number in range(60)]
 
     async def scenario(kv, sim):
@@ -231,13 +250,25 @@ def test_a_strong_scan_that_loses_its_quorum_returns_each_key_once(caplog, optio
         found = []
         async for item in kv.scan("k", **options):
             if not found:
-                sim.faults.kill("n1", "n2")
-                await asyncio.sleep(0.1)  # a request that is pending on both connections would not be retried
+                sim.faults.kill("n1")
             found.append(item.key)
         assert found == [many[number] for number in expected]
 
     run(scenario, consistency="strong")
-    assert caplog.text.count(INCOMPLETE) == 1
+
+
+@pytest.mark.slow
+def test_a_strong_scan_that_loses_its_quorum_fails():
+    async def scenario(kv, sim):
+        await kv.put_many({f"k{number:04}": bytes(200_000) for number in range(60)}, raise_errors=True)
+        scan = kv.scan("k")
+        await anext(scan)
+        sim.faults.kill("n1", "n2")
+        await asyncio.sleep(0.1)
+        with pytest.raises(QuorumUnreachable):
+            _ = [item async for item in scan]
+
+    run(scenario, consistency="strong")
 
 
 @pytest.mark.slow
@@ -313,7 +344,7 @@ def test_delete_prefix_does_not_depend_on_marks(monkeypatch, scenario):
         (nodes_ignore_marks, counts_after_transactions),
         (client_accepts_outdated_rows, scan_after_writes_to_a_cut_off_node),
         (strong_store_scans_eventually, strong_scans_after_another_clients_transaction),
-        (delete_prefix_trusts_its_scan, delete_after_a_transaction),
+        (delete_prefix_trusts_its_scan, weak_delete_after_a_transaction),
         (delete_prefix_trusts_its_scan, delete_after_writes_to_a_cut_off_node),
         (delete_prefix_trusts_a_strong_read, delete_after_writes_to_a_cut_off_node),
     ],

@@ -123,7 +123,7 @@ def expected(name, need, kind, store_w, setting, source, alive):
         need = "read, then write"  # it merges, and needs no version check (R88)
     replicas = {
         "one": 1,
-        "listing": 1,
+        "listing": r,
         "majority": 2,
         "read": r,
         "write": w,
@@ -135,9 +135,8 @@ def expected(name, need, kind, store_w, setting, source, alive):
         "atomic, with r": max(own_w, own_r),
         "read, then atomic": max(own_w, r),
     }
-    if replicas[need] > alive:
-        return "fails"
-    return "warns" if r > alive and (need == "listing" or name == "delete_prefix") else "works"
+    needed = max(replicas[need], r) if name == "delete_prefix" else replicas[need]
+    return "fails" if needed > alive else "works"
 
 
 def simulate(scenario, *stores: StoreConfig, nodes: int = 3) -> None:
@@ -156,7 +155,7 @@ def test_every_public_call_is_declared_and_tried():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("store_w", "setting", "alive", "source"), contract_cases(), ids=str)
-def test_each_call_needs_the_replicas_of_the_contract(store_w, setting, alive, source, caplog):
+def test_each_call_needs_the_replicas_of_the_contract(store_w, setting, alive, source):
     wrong = []
 
     def given(where):
@@ -168,12 +167,11 @@ def test_each_call_needs_the_replicas_of_the_contract(store_w, setting, alive, s
                 options["operation_id"] = kv.new_operation_id()
             return getattr(kv.store(kind, **given("handle")), name)(*arguments, **options, **given("call"))
 
-        caplog.clear()
         try:
             await use(call, item, VALUES[kind])
         except (kvclient.QuorumUnreachable, kvclient.DeadlineExceeded):
             return "fails"
-        return "warns" if "is not complete" in caplog.text else "works"
+        return "works"
 
     async def scenario(sim):
         tries = [
@@ -202,10 +200,10 @@ def test_each_call_needs_the_replicas_of_the_contract(store_w, setting, alive, s
 @pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("mutant", [mutants.version_check_drops_w_and_r, mutants.listing_ignores_r])
-def test_a_call_that_ignores_r_is_noticed(mutant, monkeypatch, caplog):
+def test_a_call_that_ignores_r_is_noticed(mutant, monkeypatch):
     mutant(monkeypatch)
     with pytest.raises(AssertionError, match="of a value works"):
-        test_each_call_needs_the_replicas_of_the_contract(1, {"r": 3}, 2, "store", caplog)
+        test_each_call_needs_the_replicas_of_the_contract(1, {"r": 3}, 2, "store")
 
 
 @pytest.mark.slow

@@ -63,8 +63,7 @@ class PrefixCalls(BatchCalls[V]):
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items that are returned. None means no limit.
             complete: True reads a quorum, or R replicas if more, and so includes every write that a quorum acknowledged
-                before the scan started. False reads one replica. With the default, None, too few replicas are not an
-                error: the scan logs a warning and continues on a quorum, or else on one replica.
+                before the scan started. False reads one replica. None reads as many as the store's level requires.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's timeout, which is 5 unless configured.
@@ -74,12 +73,12 @@ class PrefixCalls(BatchCalls[V]):
 
         Raises:
             InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
-            QuorumUnreachable: `complete` is True and a partition has too few replicas.
+            QuorumUnreachable: A partition has fewer replicas than the level or `complete` requires.
             KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
 
-        In a store with "strong" consistency, a scan is complete by default. In other stores it reads R replicas, as
-        `get` does, and reads a key again if those replicas disagree about it. A complete scan reads each partition from
-        a read quorum, and makes a strong read of each key about which the replicas disagree. That takes about twice the
+        At the levels "strong" and "session", a scan is complete by default. At the others it reads R replicas, as `get`
+        does, and reads a key again if those replicas disagree about it. A complete scan reads each partition from a
+        read quorum, and makes a strong read of each key about which the replicas disagree. That takes about twice the
         work.
 
         With R = 1, a scan reads each partition from one replica. A key that exists throughout the scan is returned if
@@ -131,7 +130,7 @@ class PrefixCalls(BatchCalls[V]):
 
         Raises:
             InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
-            QuorumUnreachable: `complete` is True and a partition has too few replicas.
+            QuorumUnreachable: A partition has fewer replicas than the level or `complete` requires.
             KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
         """
         scans.check_range(after, "", limit)
@@ -182,21 +181,10 @@ class PrefixCalls(BatchCalls[V]):
         context = self._context
         plan = self._listing(complete)
         own = self._own_writes(timeout_s, complete)
-        wanted = plan
-        while plan != ONE_REPLICA:
-            check = self._check(plan, timeout_s)
-            is_required = complete is not None
-            try:
-                return await count_and_delete.count_complete(
-                    context, own, self._name, prefix, timeout_s, plan, check, waits_for_replicas=is_required
-                )
-            except scans.QUORUM_ERRORS as error:
-                if is_required:
-                    raise
-                if plan == wanted:
-                    scans.warn_incomplete("count", self._name, error)
-                plan = scans.fallback_plan(self._pool, self._name, plan)
-        return await count_and_delete.count(context, own, self._name, prefix, timeout_s)
+        if plan == ONE_REPLICA:
+            return await count_and_delete.count(context, own, self._name, prefix, timeout_s)
+        check = self._check(plan, timeout_s)
+        return await count_and_delete.count_complete(context, own, self._name, prefix, timeout_s, plan, check)
 
     async def delete_prefix(
         self,
@@ -213,15 +201,15 @@ class PrefixCalls(BatchCalls[V]):
         The keys are listed and deleted in batches, not atomically, so a key that is written during the call may remain.
         After an error, it is safe to repeat the call. The key of a held lock is deleted like any other.
 
-        Every replica that the client can reach is asked for its keys, so a write that has not spread is deleted too. If
-        they are fewer than R, the call logs a warning.
+        The call lists a majority of the replicas or fails, so it finds every key that a default write has stored. If
+        its deletes wait for fewer replicas, as with `w=1`, it needs only R. It also asks every other replica that the
+        client can reach, so a write that has not spread is deleted too.
 
         Args:
             prefix: The prefix of the keys to delete. It is literal text, even if it has a `*`.
             match: Delete only keys that match this pattern as a whole, as for `scan`.
             everything: Must be True if `prefix` is empty, unless `match` starts with literal text.
             consistency: The level of the deletes; None uses the store's level, which is "eventual" unless configured.
-                Any level but "eventual" needs a quorum to list the keys.
             w: Number of replicas that must acknowledge each delete, or "any" for one durable copy on any node.
             timeout: Seconds allowed for each page and for each key. None uses the store's timeout, which is 5 unless
                 configured.
@@ -243,30 +231,22 @@ class PrefixCalls(BatchCalls[V]):
         # A delete with a higher W may need its version from a quorum, which a scan cannot give (R178).
         with_stamps = not plan.strong and plan.w <= 1 and self._is_inherited(KeyCalls.delete)
         timeout_s = self._defaults.timeout(timeout)
-        complete = self._defaults.plans.level(consistency) != "eventual"
         if start is None:  # no key with the prefix can match
             return 0
-        r = await self._reachable_r(start, consistency, timeout_s, complete=complete)
-        check = self._check(ReadPlan(int(complete), r), timeout_s)
-        own = self._own_writes(timeout_s, complete)
+        listing = self._delete_listing(consistency, w)
+        check = self._check(listing, timeout_s)
+        own = self._own_writes(timeout_s, complete=bool(listing.strong))
         listed = delete_listing.pages(
-            self._pool, own, self._name, start, timeout_s, check, glob=glob, complete=complete, with_stamps=with_stamps
+            self._pool, own, self._name, start, timeout_s, check, glob=glob, plan=listing, with_stamps=with_stamps
         )
         return await count_and_delete.delete_pages(listed, partial(self._delete_page, consistency, w, timeout))
 
-    async def _reachable_r(
-        self, prefix: str, consistency: Consistency | None, timeout_s: float, *, complete: bool
-    ) -> int:
-        """Return the R with which `delete_prefix` reads a key. Warn and return 1 if too few replicas are reachable."""
-        plan = self._defaults.plans.for_read(consistency, None)
-        if plan.r <= (read_quorum(self._pool, self._name) if complete else 1):
-            return 1
-        try:
-            await scans.check_replicas(self._pool, self._name, prefix, timeout_s, plan)
-        except scans.QUORUM_ERRORS as error:
-            scans.warn_incomplete("delete_prefix", self._name, error)
-            return 1
-        return plan.r
+    def _delete_listing(self, consistency: Consistency | None, w: Copies | None) -> ReadPlan:
+        """Return the parameters of the listing of a `delete_prefix` with these arguments (R107)."""
+        plans = self._defaults.plans
+        is_strong = self._is_strong("delete", {"consistency": consistency, "w": w})
+        waits_for_majority = plans.for_write(consistency, None, w).w >= self._defaults.settings.majority > 1
+        return ReadPlan(strong=int(is_strong or waits_for_majority), r=plans.for_read(consistency, None).r)
 
     def _own_writes(self, timeout_s: float, complete: bool | None) -> OwnWrites:
         plan = self._defaults.plans.read
@@ -276,7 +256,7 @@ class PrefixCalls(BatchCalls[V]):
         # With W = N, one replica must show every write, but it may not have learned that its proposal is chosen (R215).
         # A write of a store with w = "majority" is instead acknowledged only once the replicas show it (R243).
         writes_to_all = settings.w == settings.replicas > 1 and not settings.w_is_majority
-        own.settles_all = complete is None and level != "strong" and writes_to_all
+        own.settles_all = complete is None and level == "eventual" and writes_to_all
         if own.is_ordered and level in ("quorum", "strong"):
             own.fits_any_quorum = self._context.seen.lowest_w >= settings.majority
         return own
@@ -317,8 +297,7 @@ def open_listing(
         timeout_s=timeout_s,
         own=store._own_writes(timeout_s, complete),
         plan=plan,
-        make_read=partial(store._reader, timeout_s=timeout_s, values=values),
-        may_fall_back=complete is None,
+        read=store._reader(plan, timeout_s, values=values),
         with_tokens=bool(internal) or store.type != "value",  # a CRDT store has no locks, so the key is the user's
         glob=None if match is None else Glob(match),
     )

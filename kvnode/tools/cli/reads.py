@@ -162,7 +162,7 @@ _complete_option = click.option(
     "--complete/--no-complete",
     default=None,
     help="Reflect every write that a quorum has acknowledged, or fail. This is slower. With --no-complete, read"
-    " one replica. Default: as many replicas as a get, but with only a warning if too few are up.",
+    " one replica. Default: as many replicas as the consistency level requires.",
 )
 
 _match_option = click.option(

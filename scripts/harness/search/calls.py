@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from contextvars import ContextVar
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -30,15 +29,6 @@ _LONG_TTL_S: Final = 3600
 _WITHOUT_TTL: Final = ("read", "exists", "delete", "pop")
 """The operations that store no value, so that the TTL of their call does not apply to them."""
 _LOCK: Final = "lock"
-_LISTING: Final[ContextVar[Call]] = ContextVar("listing")
-"""The running task's listing, if that may continue with fewer replicas."""
-
-
-def note_warning(record: object) -> bool:
-    """A logging filter that attributes a warning to the listing that logs it."""
-    if (call := _LISTING.get(None)) is not None:
-        call.has_warned = True
-    return False
 
 
 class Call:
@@ -70,8 +60,6 @@ class Call:
         self.has_ended = False
         self.outage: KvError | None = None
         """An error of the call or of one of its keys that says that the cluster could not serve it."""
-        self.has_warned = False
-        """Whether a listing has told its caller that it may miss writes (R215)."""
         self._open: dict[str, list[int]] = {key: [] for key in step.keys}
         """For each key, the operations without a result. A result belongs to the last of them."""
 
@@ -83,6 +71,12 @@ class Call:
     def is_fenced(self) -> bool:
         """Whether the call takes the lock, and writes with its lease."""
         return self.step.name == "lock" or "lease" in self.step.also
+
+    @property
+    def waits_for_majority(self) -> bool:
+        """Whether the call's W, or else the store's, is at least a majority."""
+        w = self.step.w or self._start.w
+        return w == "majority" or (isinstance(w, int) and w > self._cluster.replicas_max // 2)
 
     def retry(self, earlier: Call) -> None:
         """Make this call another attempt of `earlier`, with the same id and conditions."""
@@ -164,11 +158,11 @@ class Call:
     def begin_listing(self, f: Function, *, complete: bool) -> bool | None:
         """Record the start of a listing, and return its argument `complete`."""
         level, r = self.step.level or "eventual", self.step.r or self._start.r
-        least = (self._start.n + 1) // 2 if complete or level == "strong" else 1  # meets every majority (R71)
+        least = (
+            (self._start.n + 1) // 2 if complete or level in ("session", "strong") else 1
+        )  # meets every majority (R71)
         copies = None if level == "quorum" else max(least, r if level == "eventual" else 1)
         self.begin(f, self.key, client="", session="", mode="eventual" if copies else "quorum", copies=copies)
-        if not complete:
-            _LISTING.set(self)
         return complete or None
 
     def end(self, key: str, result: Item | KvError | None = None) -> None:
@@ -303,7 +297,7 @@ async def _delete_many(call: Call) -> None:
 
 
 async def _delete_prefix(call: Call) -> None:
-    call.begin_listing("exists", complete=call.step.level not in (None, "eventual"))
+    call.begin_listing("exists", complete=call.step.level not in (None, "eventual") or call.waits_for_majority)
     call.begin_write("delete", call.key)
     if await call.send(call.key):
         call.end(call.key)

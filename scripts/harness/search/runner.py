@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from kvnode.core.paxos.register import InvariantViolation
 from scripts.harness.search.arguments import parameters
-from scripts.harness.search.calls import CALLS, note_warning
+from scripts.harness.search.calls import CALLS
 from scripts.harness.search.cluster import Cluster
 from scripts.harness.search.draw import STARTS, Draw, draw_start, with_majority
 from scripts.harness.search.holds import Holds, Point
@@ -233,9 +233,6 @@ def _simpler_steps(step: Step) -> Iterator[Step]:
 
 def _run(cluster: Cluster, script: Script, seed: int | None, *, is_traced: bool, finishes: bool) -> Outcome:
     logging.getLogger("kvclient").setLevel(logging.CRITICAL)
-    listings = logging.getLogger("kvclient.ops.scan")
-    listings.setLevel(logging.WARNING)
-    listings.addFilter(note_warning)
     failure, situations = "", list[Situation]()
 
     async def play() -> None:

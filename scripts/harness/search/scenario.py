@@ -124,8 +124,6 @@ class Scenario:
                 # Without a fault, every call learns the outcome of an intent in time (R56).
                 if call.is_secondary(operations[at].key) and not self._is_healthy:
                     operations[at] = replace(operations[at], may_be_intent=True)
-            if call.has_warned:
-                operations[call.indexes[0]] = replace(operations[call.indexes[0]], mode="eventual", copies=0)
             if len(call.attempts) > 1 and call is call.attempts[0]:
                 for history in by_key(operations[at] for attempt in call.attempts for at in attempt.indexes):
                     for each in join_attempts(list(history.operations), has_one_sum=call.type in ("value", "counter")):

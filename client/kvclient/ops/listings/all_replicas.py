@@ -98,7 +98,6 @@ class AllReplicas:
     async def _list(self, prefix: str, node: str, partitions: list[int]) -> AsyncGenerator[list[Row], None]:
         reader = ScanReader(self._pool, self._store, prefix, SCAN_VALUES, None, self._timeout_s)
         reader.node = node
-        reader.wait_s = 0.0
         reader.partitions = partitions
         try:
             while not reader.is_finished:

@@ -19,7 +19,7 @@ from functools import partial
 from operator import itemgetter
 
 from kvclient import tasks
-from kvclient.consistency import ONE_REPLICA, READ_QUORUM
+from kvclient.consistency import ONE_REPLICA, ReadPlan
 from kvclient.errors import KvError
 from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.listings import scan as scans
@@ -36,17 +36,15 @@ _log = logging.getLogger("kvclient.ops.scan")
 
 async def pages(
     pool: ConnectionPool, own: OwnWrites, store: str, prefix: str, timeout_s: float, exists: Exists,
-    *, glob: Glob | None, complete: bool, with_stamps: bool,
+    *, glob: Glob | None, plan: ReadPlan, with_stamps: bool,
 ) -> AsyncIterator[Page]:  # fmt: skip
     """Yield pages of the keys under `prefix` that match `glob`, if there is one, and must be deleted.
 
-    With `complete`, the scan reads a quorum instead of one replica. The callback `exists` must test a key with the same
-    consistency. With `with_stamps`, a single-replica scan also fetches a stamp for each key, so that each
-    delete needs one round trip less.
+    The scan reads the replicas of `plan`, and the callback `exists` must test a key with the same consistency. With
+    `with_stamps`, a single-replica scan also fetches a stamp for each key, so that each delete needs one round trip
+    less.
     """
-    scan = scans.headers(
-        pool, store, prefix, timeout_s, plan=READ_QUORUM if complete else ONE_REPLICA, with_stamps=with_stamps
-    )
+    scan = scans.headers(pool, store, prefix, timeout_s, plan=plan, with_stamps=with_stamps)
     shares = holdings(pool, store, prefix)
     nodes = [_listed_by(pool, node, store, prefix, timeout_s, held) for node, held in shares.items()]
     replicas = pool.table.settings(store).replicas
@@ -54,7 +52,7 @@ async def pages(
         listings = [await stack.enter_async_context(aclosing(listing)) for listing in (scan, *nodes)]
         async for listed in await stack.enter_async_context(aclosing(aligned(listings))):
             scanned, *by_node = (_matching(rows, glob) for rows in listed)
-            yield await _to_delete(own, exists, scanned, by_node, replicas, complete=complete)
+            yield await _to_delete(own, exists, scanned, by_node, replicas, complete=plan != ONE_REPLICA)
 
 
 def _matching(rows: list[Row], glob: Glob | None) -> list[Row]:
@@ -67,7 +65,7 @@ async def _to_delete(
     """Return the keys of one key range that `delete_prefix` must delete.
 
     `scanned` holds the rows that an ordinary scan found in the range. `by_node` holds one list of rows for each node,
-    which may include keys that the scan missed.
+    which may include keys that the scan missed. `complete` says that the scan has compared several replicas.
     """
     page = {key: b"" for key, header in scanned if header} if complete else dict(scanned)
     copies: dict[str, list[bytes]] = {key: [] for key, _ in scanned}

@@ -46,7 +46,7 @@ class OwnWrites:
         self._store = store
         self._prefix = store_prefix(store)
         self._plan = plan if plan.is_session else ONE_REPLICA
-        self._reads_s = min(timeout_s, READS_S_MAX)
+        self._timeout_s = timeout_s
         self._has_failed = False
         self.settles_all = False
         """Whether every key with a write in progress is read again, even if the caller has not used it (R215)."""
@@ -89,7 +89,7 @@ class OwnWrites:
 
         A row is reread if the caller has seen a newer version of its key. It is also reread if the caller has used the
         key and a write to it is in progress. If a read fails, its row is returned as scanned, and later pages of the
-        scan are no longer reread.
+        scan are no longer reread. With `settles_all`, the read's error is raised instead.
         """
         if self._are_current(rows):
             return rows
@@ -108,16 +108,19 @@ class OwnWrites:
 
     async def _read(self, keys: list[str], *, values: bool) -> dict[str, bytes]:
         context = self._context
-        until_s = context.loop.time() + self._reads_s
+        reads_s = self._timeout_s if self.settles_all else min(self._timeout_s, READS_S_MAX)
+        until_s = context.loop.time() + reads_s
 
         async def one(key: str) -> bytes:
             if (left_s := until_s - context.loop.time()) <= 0:
-                late = DeadlineExceeded(f"the reads took more than {self._reads_s:g} s")
+                late = DeadlineExceeded(f"the reads took more than {reads_s:g} s")
                 raise context.pool.stalls.explain(late)
             return await read_body(context, self._seen, self._prefix + key.encode(), self._plan, left_s, value=values)
 
         results = await each(keys, one)
         if errors := [result for result in results.values() if isinstance(result, KvError)]:
+            if self.settles_all:  # W + R > N promises every acknowledged write, so a stale row would be wrong
+                raise errors[0]
             self._has_failed = True
             _log.warning("a scan or count of store %r may miss this client's latest writes: %s", self._store, errors[0])
         return {key: body for key, body in results.items() if isinstance(body, bytes)}
