@@ -492,8 +492,7 @@ class Store(StoreHandle[V], GuessedMethods):
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items that are returned. None means no limit.
             complete: True reads a quorum, or R replicas if more, and so includes every write that a quorum acknowledged
-                before the scan started. False reads one replica. With the default, None, too few replicas are not an
-                error: the scan logs a warning and continues on a quorum, or else on one replica.
+                before the scan started. False reads one replica. None reads as many as the store's level requires.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's timeout, which is 5 unless configured.
@@ -503,12 +502,12 @@ class Store(StoreHandle[V], GuessedMethods):
 
         Raises:
             InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
-            QuorumUnreachable: `complete` is True and a partition has too few replicas.
+            QuorumUnreachable: A partition has fewer replicas than the level or `complete` requires.
             KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
 
-        In a store with "strong" consistency, a scan is complete by default. In other stores it reads R replicas, as
-        `get` does, and reads a key again if those replicas disagree about it. A complete scan reads each partition from
-        a read quorum, and makes a strong read of each key about which the replicas disagree. That takes about twice the
+        At the levels "strong" and "session", a scan is complete by default. At the others it reads R replicas, as `get`
+        does, and reads a key again if those replicas disagree about it. A complete scan reads each partition from a
+        read quorum, and makes a strong read of each key about which the replicas disagree. That takes about twice the
         work.
 
         With R = 1, a scan reads each partition from one replica. A key that exists throughout the scan is returned if
@@ -575,7 +574,7 @@ class Store(StoreHandle[V], GuessedMethods):
 
         Raises:
             InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
-            QuorumUnreachable: `complete` is True and a partition has too few replicas.
+            QuorumUnreachable: A partition has fewer replicas than the level or `complete` requires.
             KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
         """
         thread, store = self._here(timeout)
@@ -964,7 +963,7 @@ class Store(StoreHandle[V], GuessedMethods):
                 unless configured.
             wait: Seconds to wait for the computations of other callers. None waits indefinitely, and 0 not at all.
             lock_ttl: Seconds after which another caller takes over if this one stalls, is cut off or dies. The lock is
-                renewed in the background, so `function` may take longer.
+                renewed in the background, so `function` may take longer. A caller that has lost it stores nothing.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
             timeout: Seconds allowed for each read or write of `key`. None uses the store's timeout, which is 5 unless
@@ -983,8 +982,8 @@ class Store(StoreHandle[V], GuessedMethods):
         computations have ended without a stored result, all callers that waited for them compute concurrently.
 
         If the key exists, the call costs one `get` at the store's consistency level. A computed result is stored
-        strongly, and only if the key is still missing. A `delete` of the key while `function` runs prevents the result
-        from being stored, if it waits for a majority, as it does by default.
+        strongly, and only if the key is still missing. A `delete` of the key or a `delete_prefix` while `function` runs
+        prevents the result from being stored, if it waits for a majority, as it does by default.
         """
         if iscoroutinefunction(function):
             raise InvalidRequest("get_or_compute() of kvclient.sync takes a plain function, not an async one")

@@ -23,7 +23,10 @@ def test_a_call_overwrites_strong_writes_that_its_zone_has_missed(name: str, sto
 
     async def write_behind_a_broken_link(kv):
         await kv.put_many(dict.fromkeys(KEYS, "old"), w=3, raise_errors=True)
-        for one, other in (("a0", "b0"), ("a-client", "b0"), ("a-client", "c0")):
+        links = [("a0", "b0"), ("a-client", "b0")]
+        if name != "delete_prefix":  # the client itself must list a majority
+            links.append(("a-client", "c0"))
+        for one, other in links:
             wire(one, other).is_blocked = wire(other, one).is_blocked = True
         await kv.put_many(dict.fromkeys(KEYS, "missed"), consistency="strong", raise_errors=True)
 

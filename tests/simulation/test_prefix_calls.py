@@ -62,14 +62,17 @@ async def counts_after_transactions(kv, sim):
     assert await kv.count("k") == 5
 
 
-async def delete_after_a_transaction(kv, sim, w=None):
+async def delete_after_a_transaction(kv, sim):
     await kv.transact(dict.fromkeys(KEYS, Put(1)))
-    assert [await kv.delete_prefix("k", w=w), await kv.delete_prefix("k", w=w)] == [20, 0]
+    assert [await kv.delete_prefix("k"), await kv.delete_prefix("k")] == [20, 0]
     await assert_nothing_returns(kv, sim)
 
 
 async def weak_delete_after_a_transaction(kv, sim):
-    await delete_after_a_transaction(kv, sim, w=1)
+    """The store has no locks to list first, so the transaction is still undecided when one replica lists the keys."""
+    sets = kv.store("sets", w=1)
+    await sets.transact(dict.fromkeys(KEYS, Put(["tea"])))
+    assert [await sets.delete_prefix("k"), await sets.delete_prefix("k")] == [20, 0]
 
 
 @pytest.mark.slow
@@ -147,14 +150,17 @@ def test_a_pattern_also_selects_among_writes_that_only_one_replica_has(level):
     run(scenario)
 
 
-def test_delete_prefix_warns_and_finishes_if_a_replica_freezes(caplog):
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("store", ["sets", "default"])
+def test_delete_prefix_finishes_if_a_replica_freezes(caplog, store):
     async def scenario(kv, sim):
-        await kv.put_many(dict.fromkeys(KEYS, 1), w=3, raise_errors=True)
+        await kv.store(store).put_many(dict.fromkeys(KEYS, ["tea"]), w=3, raise_errors=True)
         sim.faults.pause("n2")
-        assert await kv.delete_prefix("k") == 20
+        assert await kv.store(store).delete_prefix("k") == 20
 
     run(scenario)
-    assert "may leave keys of store 'default' that only n2 has" in caplog.text
+    if store == "sets":  # in a store of values, the client gives up on n2 while it lists the locks
+        assert "may leave keys of store 'sets' that only n2 has" in caplog.text
 
 
 async def test_listings_with_different_pages_are_joined_by_key():
@@ -220,7 +226,7 @@ def test_delete_prefix_fails_if_it_can_list_only_a_replica_that_lacks_the_keys(s
         sim.faults.restart("n3")
         await asyncio.sleep(10)
         with pytest.raises(QuorumUnreachable):
-            await kv.store(store).delete_prefix("k", w=w)
+            await kv.store(store).delete_prefix("k")
 
     run(scenario)
 

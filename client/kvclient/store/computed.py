@@ -4,6 +4,7 @@ A missing value is computed under a lock. Within one client, only one caller at 
 that finds it held watches it, and reads the value again once it is free. It also watches the key, which any writer
 may fill. The client does not join the lock's queue, because queued waiters would be woken one by one. The lock needs no
 fencing token, because the result is written only if the key has not changed (`ops.updates.fill_lease`).
+`delete_prefix` finds the computations by their locks.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from functools import partial
 from inspect import isawaitable
 from typing import Final, NamedTuple, cast
 
-from kvclient import tasks
+from kvclient import runtime, tasks
 from kvclient.errors import InvalidRequest, KvError, LockNotAcquired
 from kvclient.item import Item, V
 from kvclient.ops.locks import lock
@@ -29,11 +30,11 @@ from kvclient.options import Seconds, Ttl, parse_ttl_ms
 from kvclient.state.locks import Turn
 from kvclient.store.keys import KeyCalls
 from kvclient.store.leases import LeaseCalls
-from kvclient.wire.lock_keys import computation_key
+from kvclient.wire.lock_keys import computation_key, is_abbreviated
 from kvclient.wire.values import NO_VERSION
 
 FAILURES_MAX: Final = 2
-"""After this many computations have ended without a value, a waiter computes without the lock (R206).
+"""After this many computations have ended without a value, a waiter computes without the shared lock (R206).
 
 With 1, a single crash or invalidation would cause a stampede.
 """
@@ -85,7 +86,7 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
                 unless configured.
             wait: Seconds to wait for the computations of other callers. None waits indefinitely, and 0 not at all.
             lock_ttl: Seconds after which another caller takes over if this one stalls, is cut off or dies. The lock is
-                renewed in the background, so `function` may take longer.
+                renewed in the background, so `function` may take longer. A caller that has lost it stores nothing.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
             timeout: Seconds allowed for each read or write of `key`. None uses the store's timeout, which is 5 unless
@@ -104,8 +105,8 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         computations have ended without a stored result, all callers that waited for them compute concurrently.
 
         If the key exists, the call costs one `get` at the store's consistency level. A computed result is stored
-        strongly, and only if the key is still missing. A `delete` of the key while `function` runs prevents the result
-        from being stored, if it waits for a majority, as it does by default.
+        strongly, and only if the key is still missing. A `delete` of the key or a `delete_prefix` while `function` runs
+        prevents the result from being stored, if it waits for a majority, as it does by default.
         """
         call = Computation(key, function, ttl, wait, lock_ttl, max_age, timeout)
         if (item := await self._look_up(call)) is not None:
@@ -136,9 +137,10 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         """A context manager that waits until a missing key has a value, or until this caller may compute the value.
 
         It yields the item if another caller has computed it. Otherwise it yields the `FillLease` that stores the
-        result, and holds the lock, if it has taken it, until the block ends.
+        result, and holds a lock until the block ends.
         """
-        request = self._lock_request(computation_key(call.key), call.lock_ttl, call.wait, None)
+        holder = call.key if is_abbreviated(call.key) else None  # `delete_prefix` needs the whole key
+        request = self._lock_request(computation_key(call.key), call.lock_ttl, call.wait, holder)
         until_s = None if request.wait_s is None else self._loop.time() + request.wait_s
         name = self._defaults.row_name(call.key)
         turns = self._context.locks.computations
@@ -148,7 +150,10 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
             async with AsyncExitStack() as held:
                 found: Item[V] | FillLease | None
                 if failures == FAILURES_MAX:
-                    found = await self._begin_computing(held, call)
+                    own = computation_key(call.key, int.from_bytes(runtime.random_bytes(4)) or 1)
+                    found = await self._begin_computing(
+                        held, call, await self._try_lock(held, request._replace(key=own))
+                    )
                 elif name in turns:
                     found = await self._wait_for_other(call, turn, until_s)
                 else:
@@ -164,24 +169,29 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         self, held: AsyncExitStack, turn: Turn, call: Computation, request: lock.LockRequest, until_s: float | None
     ) -> Item[V] | FillLease | None:
         """Take the lock and begin to compute, or wait for its holder and read the key."""
-        hold = lock.hold(self._context, self._plain(), request._replace(wait_s=0.0, is_fenced=False))
         try:
-            await held.enter_async_context(hold)
+            lease = await self._try_lock(held, request)
         except LockNotAcquired as refusal:
             holder = refusal.current
         else:
             turn.saw_computation = True
-            return await self._begin_computing(held, call)
+            return await self._begin_computing(held, call, lease)
         item = await self._wait_for_other(call, turn, until_s, self._until_released(request.key, holder))
         if item is None:  # the watch may have been outdated
             current = await self._plain().get(request.key, consistency="strong", max_age=0, timeout=request.timeout_s)
             turn.saw_computation = not _is_same_holder(holder, current)
         return item
 
-    async def _begin_computing(self, held: AsyncExitStack, call: Computation) -> Item[V] | FillLease:
+    async def _try_lock(self, held: AsyncExitStack, request: lock.LockRequest) -> lock.Lease:
+        """Take a lock until `held` ends. Raises LockNotAcquired at once if it has another holder."""
+        hold = lock.hold(self._context, self._plain(), request._replace(wait_s=0.0, is_fenced=False))
+        return await held.enter_async_context(hold)
+
+    async def _begin_computing(self, held: AsyncExitStack, call: Computation, lease: lock.Lease) -> Item[V] | FillLease:
         name = self._defaults.row_name(call.key)
         timeout_s = self._defaults.timeout(call.timeout)
-        fill_lease = await held.enter_async_context(FillLease(self._context, self._seen, name, timeout_s).observed())
+        fill_lease = FillLease(self._context, self._seen, name, timeout_s, lambda: bool(lease.lost))
+        await held.enter_async_context(fill_lease.observed())
         item = await self._read_again(call)  # another caller may have just finished
         if (observer := self._context.hook.observer) is not None:
             fill_lease.record = observer.computation()

@@ -199,7 +199,8 @@ class PrefixCalls(BatchCalls[V]):
         """Delete the keys that start with `prefix`, except those that locks use internally.
 
         The keys are listed and deleted in batches, not atomically, so a key that is written during the call may remain.
-        After an error, it is safe to repeat the call. The key of a held lock is deleted like any other.
+        After an error, it is safe to repeat the call. The key of a held lock is deleted like any other. A running
+        `get_or_compute` of a key with the prefix does not store its result, as after a `delete`.
 
         The call lists a majority of the replicas or fails, so it finds every key that a default write has stored. If
         its deletes wait for fewer replicas, as with `w=1`, it needs only R. It also asks every other replica that the
@@ -236,10 +237,19 @@ class PrefixCalls(BatchCalls[V]):
         listing = self._delete_listing(consistency, w)
         check = self._check(listing, timeout_s)
         own = self._own_writes(timeout_s, complete=bool(listing.strong))
+        computing: set[str] = set()
+        if self.type == "value":
+            # The locks come first. Otherwise a computation could store its result behind the listing of the keys, and
+            # release its lock ahead of the listing of the locks (R205).
+            get = partial(KeyCalls.get, self, consistency="strong", max_age=0, timeout=timeout_s)
+            computing = await delete_listing.computing(
+                self._pool, self._name, start, timeout_s, get, glob=glob, plan=listing
+            )
         listed = delete_listing.pages(
             self._pool, own, self._name, start, timeout_s, check, glob=glob, plan=listing, with_stamps=with_stamps
         )
-        return await count_and_delete.delete_pages(listed, partial(self._delete_page, consistency, w, timeout))
+        delete = partial(self._delete_page, consistency, w, timeout)
+        return await count_and_delete.delete_pages(listed, delete, computing)
 
     def _delete_listing(self, consistency: Consistency | None, w: Copies | None) -> ReadPlan:
         """Return the parameters of the listing of a `delete_prefix` with these arguments (R107)."""

@@ -11,6 +11,7 @@ TOKENS: Final = "lock-tokens"
 
 _QUEUE_MARK: Final = "\x1flock-queue"
 _QUEUE_SUFFIX: Final = re.compile(_QUEUE_MARK + r"(/[0-9a-f]{16})?\Z")
+_COMPUTATION_SUFFIX: Final = re.compile(_QUEUE_MARK + r"/0{8}[0-9a-f]{8}\Z")
 _STEM_BYTES_MAX: Final = 960
 """Maximum number of bytes that are copied from a lock's key into the internal keys that track its waiters.
 
@@ -20,10 +21,21 @@ A key may have 1,024 bytes, so this leaves room for a hash (16 bytes), `_QUEUE_M
 
 def queue_key(lock: str) -> str:
     """Return the key of a lock's queue. It starts with the lock's key, so the same access rule covers both."""
-    raw = lock.encode()
-    if len(raw) > _STEM_BYTES_MAX:
-        lock = raw[:_STEM_BYTES_MAX].decode(errors="ignore") + sha256(raw).hexdigest()[:16]
-    return lock + _QUEUE_MARK
+    digest = sha256(lock.encode()).hexdigest()[:16] if is_abbreviated(lock) else ""
+    return stem(lock) + digest + _QUEUE_MARK
+
+
+def stem(key: str) -> str:
+    """Return the part of `key`, or of a prefix of keys, with which the internal keys start."""
+    return key.encode()[:_STEM_BYTES_MAX].decode(errors="ignore")
+
+
+def is_abbreviated(key: str) -> bool:
+    """Return whether `key` is so long that its internal keys have only its start and a hash.
+
+    The result is also True for that abbreviation.
+    """
+    return len(key.encode()) > _STEM_BYTES_MAX
 
 
 def presence_key(lock: str, client: str) -> str:
@@ -31,12 +43,19 @@ def presence_key(lock: str, client: str) -> str:
     return f"{queue_key(lock)}/{client}"
 
 
-def computation_key(key: str) -> str:
-    """Return the key of the lock that `get_or_compute` holds while it computes `key`.
+def computation_key(key: str, number: int = 0) -> str:
+    """Return the key of a lock that `get_or_compute` holds while it computes `key`.
 
-    It is named like the internal keys of a lock's queue, so scans hide it.
+    Callers share the lock with the `number` 0, and a lock of one caller has a random number below 2**32. It is named
+    like the internal keys of a lock's queue, so scans hide it.
     """
-    return presence_key(key, "0" * 16)
+    return presence_key(key, f"{number:016x}")
+
+
+def computed_key(lock: str) -> str | None:
+    """Return the key, possibly abbreviated, for which `lock` is a `computation_key`, or None if it is another key."""
+    found = _COMPUTATION_SUFFIX.search(lock) if _QUEUE_MARK in lock else None
+    return None if found is None else lock[: found.start()]
 
 
 def is_queue_key(key: str) -> bool:

@@ -13,7 +13,7 @@ import asyncio
 import logging
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from operator import itemgetter
@@ -21,6 +21,7 @@ from operator import itemgetter
 from kvclient import tasks
 from kvclient.consistency import ONE_REPLICA, ReadPlan
 from kvclient.errors import KvError
+from kvclient.item import Item
 from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.listings import scan as scans
 from kvclient.ops.listings.count_and_delete import Exists, Page
@@ -28,6 +29,7 @@ from kvclient.ops.listings.glob import Glob
 from kvclient.ops.listings.own_writes import OwnWrites, Row
 from kvclient.ops.requests.batch import each
 from kvclient.ops.requests.first_error import raise_first_error
+from kvclient.wire import lock_keys
 from kvclient.wire.client_messages import UNDECIDED_MARK
 from kvclient.wire.values import NO_VERSION, Version, body_version
 
@@ -53,6 +55,26 @@ async def pages(
         async for listed in await stack.enter_async_context(aclosing(aligned(listings))):
             scanned, *by_node = (_matching(rows, glob) for rows in listed)
             yield await _to_delete(own, exists, scanned, by_node, replicas, complete=plan != ONE_REPLICA)
+
+
+async def computing(
+    pool: ConnectionPool, store: str, prefix: str, timeout_s: float, get: Callable[[str], Awaitable[Item | None]],
+    *, glob: Glob | None, plan: ReadPlan,
+) -> set[str]:  # fmt: skip
+    """Return the keys under `prefix` that match `glob`, and that a `get_or_compute` may be computing (R205).
+
+    Such a key does not exist yet, but its lock does. The callback `get` reads a lock.
+    """
+    keys: set[str] = set()
+    async for page in scans.all_keys(pool, store, lock_keys.stem(prefix), timeout_s, plan):
+        for lock in page:
+            key = lock_keys.computed_key(lock)
+            if key is not None and lock_keys.is_abbreviated(key):
+                held = await get(lock)
+                key = None if held is None else held.value["holder"]
+            if key and key.startswith(prefix) and (glob is None or glob.matches(key)):
+                keys.add(key)
+    return keys
 
 
 def _matching(rows: list[Row], glob: Glob | None) -> list[Row]:
