@@ -152,11 +152,10 @@ def parse_ttl_s(ttl: Seconds | str, most: float) -> float:
     """Convert a finite TTL, which may be text such as "12h", to seconds in (0, `most`]. Raises InvalidRequest."""
     if not isinstance(ttl, str):
         return seconds("ttl", ttl, most)
-    parsed = units.parse_seconds(ttl.lower())
+    parsed = units.parse_seconds(ttl)
     if parsed is None:
-        raise InvalidRequest(f'ttl must be a number of seconds, or text with a unit such as "12h", not {ttl!r:.80}')
-    if units.is_ambiguous(ttl):
-        raise InvalidRequest(f"ttl {ttl!r:.80} could mean minutes or months; {units.AMBIGUITY_REMEDY}")
+        expected = 'a number of seconds, or text with a unit such as "12h"'
+        raise InvalidRequest(f"ttl must be {expected}, not {ttl!r:.80}{units.ambiguity(ttl)}")
     return seconds("ttl", parsed, most)
 
 

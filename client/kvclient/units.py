@@ -1,19 +1,14 @@
 """Parse sizes and durations with units, such as "512 MiB", "100MB", "12h" and "1h30m".
 
 Case is ignored. "MB" is a power of 1,000 and "MiB" of 1,024. Programs disagree on the meaning of a lone "M", so a size
-with it is invalid, and a duration with it is read as minutes with a warning.
+or a duration with it is invalid.
 """
 
 from __future__ import annotations
 
-import logging
 import re
-from functools import lru_cache
 from typing import Final
 
-_log: Final = logging.getLogger(__name__)
-
-AMBIGUITY_REMEDY: Final = 'write "m" for minutes, or use days, such as "180d"'
 _CAPITAL_M: Final = re.compile(r"[0-9]\s*M(?![A-Za-z])")
 _TERM: Final = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,9})?) ?([a-z]+) ?")
 _LENGTH_MAX: Final = 64
@@ -44,9 +39,7 @@ def parse_bytes(text: str) -> int | None:
 def parse_milliseconds(text: str) -> float | None:
     """Parse a duration with units, such as "1h30m", into milliseconds. Return None if `text` is invalid."""
     terms = _terms(text, _MILLISECONDS)
-    if terms and is_ambiguous(text):
-        _warn_of_minutes(" ".join(text.split()))
-    return sum(terms) if terms else None
+    return sum(terms) if terms and not _CAPITAL_M.search(text) else None
 
 
 def parse_seconds(text: str) -> float | None:
@@ -55,15 +48,14 @@ def parse_seconds(text: str) -> float | None:
     return None if milliseconds is None else milliseconds / 1000
 
 
-def is_ambiguous(text: str) -> bool:
-    """Return whether a duration has the unit "M", which means months in systemd, Grafana and other programs."""
-    return _CAPITAL_M.search(text) is not None
+def ambiguity(text: str) -> str:
+    """Return an addition to the error for an invalid duration if its fault is the unit "M", and otherwise "".
 
-
-@lru_cache(maxsize=64)  # a command can parse its cluster file or URL several times
-def _warn_of_minutes(text: str) -> None:
-    # A filter could turn `warnings.warn` into an error, and thus stop a program whose settings are valid.
-    _log.warning('the "M" in the duration "%s" means minutes, not months; %s', text, AMBIGUITY_REMEDY)
+    That unit means months in systemd, Grafana and other programs.
+    """
+    if _CAPITAL_M.search(text) and _terms(text, _MILLISECONDS):
+        return '; "M" could mean minutes or months, so write "m" for minutes, or use days, such as "180d"'
+    return ""
 
 
 def _terms(text: str, units: dict[str, int]) -> list[float]:

@@ -19,7 +19,7 @@ INTRODUCTION = (
     " Other variables are not expanded.",
     'A size is a number of bytes, or has a unit: "100MB" (kB, MB, GB, TB: powers of 1,000) or "512 MiB" (KiB, MiB, GiB,'
     " TiB: of 1,024). A duration is a number of seconds (milliseconds for a key that ends in _ms), or has units:"
-    ' "500ms", "30s", "10m", "1h30m", "7d". There is no unit for months: "6M" means six minutes, with a warning.',
+    ' "500ms", "30s", "10m", "1h30m", "7d". There is no unit for months: "6M" is refused.',
 )
 """The paragraphs that apply to all settings."""
 _MULTIPLES = {

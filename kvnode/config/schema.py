@@ -250,6 +250,8 @@ def _checked(given: object, spec: Spec, where: str) -> Any:
     value = spec.convert(given)
     if not spec.accepts_type(value):
         other = f", or {_UNITS[spec.unit][1]}" if spec.unit in _UNITS else ""
+        if isinstance(given, str) and spec.unit in ("seconds", "milliseconds"):
+            other += units.ambiguity(given)
         raise ConfigError(f"{where} = {_describe_value(given)}; expected {spec.expected()}{other}")
     if not spec.accepts(value):
         verb = "is not one of the choices" if spec.choices else "is out of bounds"

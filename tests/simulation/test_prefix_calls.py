@@ -154,7 +154,7 @@ def test_a_pattern_also_selects_among_writes_that_only_one_replica_has(level):
 @pytest.mark.parametrize("store", ["sets", "default"])
 def test_delete_prefix_finishes_if_a_replica_freezes(caplog, store):
     async def scenario(kv, sim):
-        await kv.store(store).put_many(dict.fromkeys(KEYS, ["tea"]), w=3, raise_errors=True)
+        await kv.store(store).put_many({key: ["tea"] for key in KEYS}, w=3, raise_errors=True)
         sim.faults.pause("n2")
         assert await kv.store(store).delete_prefix("k") == 20
 

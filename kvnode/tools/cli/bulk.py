@@ -126,7 +126,7 @@ def _time(context: click.Context, option: click.Parameter, text: str | None) -> 
     if text is None:
         return None
     with suppress(ValueError, OverflowError):
-        if text.islower() and (ago_s := parse_seconds(text)) is not None:  # "6M" could mean months
+        if (ago_s := parse_seconds(text)) is not None:
             return datetime.now(UTC) - timedelta(seconds=ago_s)
         return parse_time(text)
     raise click.BadParameter(

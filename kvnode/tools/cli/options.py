@@ -13,7 +13,7 @@ import click
 from click.core import ParameterSource
 
 from kvclient import NotConnected
-from kvclient.internal import parse_seconds, seconds
+from kvclient.internal import ambiguity, parse_seconds, seconds
 from kvclient.net.addressing.files import resolve_path
 from kvnode.config import is_loopback
 from kvnode.tools.admin import target
@@ -73,7 +73,7 @@ class Duration(click.ParamType):  # type: ignore[type-arg]
             seconds = parse_seconds(value)
         if seconds is None:
             expected = " or ".join(("a number of seconds", "a duration such as 90s or 12h", *self._words))
-            self.fail(f"expected {expected}, not {value!r:.80}", param, ctx)
+            self.fail(f"expected {expected}, not {value!r:.80}{ambiguity(value)}", param, ctx)
         return seconds
 
 

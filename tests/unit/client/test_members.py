@@ -267,10 +267,10 @@ async def test_a_put_beside_with_an_operation_id_adds_its_sibling_once(kv: kvcli
         await kv.store("set").put("k", ["tea"], beside=True, operation_id=kv.new_operation_id())
 
 
-async def test_a_put_beside_accepts_conditions_and_warns_once(
-    kv: kvclient.Kv, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_put_beside_refuses_conditions(kv: kvclient.Kv) -> None:
     carts = kv.store("siblings")
-    first = await carts.put("k", 1, beside=True, create=True, w=3)
-    assert (await carts.put("k", 2, beside=True, etag=first.etag)).siblings == [1, 2]
-    assert caplog.text.count("ignores etag and create") == 1
+    first = await carts.put("k", 1, beside=True, w=3)
+    for condition in ({"create": True}, {"etag": first.etag}):
+        with pytest.raises(InvalidRequest, match="has no version check"):
+            await carts.put("k", 2, beside=True, **condition)
+    assert (await carts.get("k")).siblings == [1]

@@ -84,12 +84,10 @@ def test_urls_take_sizes_and_durations():
         (Duration(), "1h3M", 3780),
     ],
 )
-def test_a_capital_m_means_minutes_with_one_warning(read, text, seconds, caplog):
+def test_a_capital_m_is_refused(read, text, seconds):
     assert read(text.lower()) == read(text.replace("M", "Min")) == seconds
-    assert not caplog.messages
-    assert read(text) == read(text) == seconds
-    (message,) = caplog.messages
-    assert f'"{text}" means minutes, not months' in message
+    with pytest.raises((ConfigError, InvalidRequest, click.BadParameter), match="minutes or months"):
+        read(text)
 
 
 def test_a_ttl_in_python_may_have_units():

@@ -16,7 +16,7 @@ from urllib.parse import unquote
 from kvclient.errors import InvalidRequest
 from kvclient.net.addressing.addresses import Address
 from kvclient.options import Concurrency, Consistency
-from kvclient.units import parse_bytes, parse_seconds
+from kvclient.units import ambiguity, parse_bytes, parse_seconds
 
 VARIABLE: Final = "KVNODE_URL"
 DEFAULT_PORT: Final = 7401
@@ -93,7 +93,7 @@ def _parse_query(query: str) -> dict[str, Any]:
         parse, expected = _OPTIONS[name]
         if (value := parse(unquote(text))) is None:
             misplaced = ", and a store must come before the ?" if "/" in text else ""
-            raise _invalid(f"the option {name} must be {expected}{misplaced}")
+            raise _invalid(f"the option {name} must be {expected}{misplaced}{ambiguity(unquote(text))}")
         options[name] = value
     return options
 
