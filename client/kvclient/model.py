@@ -7,7 +7,6 @@ because msgspec cannot tell its members apart.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from datetime import date
 from importlib import import_module
@@ -19,12 +18,11 @@ from kvclient import content as contents
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item, TypedItem
 from kvclient.model_changes import MASK, Change, changes, is_equal
+from kvclient.model_fields import CannotCarry, carry_over
 from kvclient.wire.builtin_types import to_builtin
 
 Parse = Callable[[bytes], Any]
 _MASK_BYTES: Final = MASK.encode()
-_warned: Final[set[str]] = set()
-"""The names of the models for which a warning about changed values has been issued, so that it is issued once."""
 
 
 def _to_plain(value: Any) -> Any:
@@ -56,7 +54,6 @@ class Model:
     def __init__(self, kind: Any) -> None:
         """Create a converter for the model `kind`. Raises InvalidRequest unless msgspec or pydantic supports it."""
         self.name: str = kind.__name__ if isinstance(kind, type) else repr(kind)
-        self._full_name = repr(kind)
         self._encoder = msgspec.json.Encoder(enc_hook=_to_plain)
         self._is_read_by_pydantic = False
         try:
@@ -80,7 +77,7 @@ class Model:
         return parse
 
     def to_json(self, value: Any) -> contents.RawJson:
-        """Return the JSON text of `value`. Raises InvalidRequest if that text cannot be read back as the model."""
+        """Return the JSON text of `value`. Raises InvalidRequest unless that text reads back as the same value."""
         try:
             raw = self._encoder.encode(value)
             read = self._parse(raw)
@@ -89,38 +86,55 @@ class Model:
             found = [] if is_intact else list(changes(value, read))
         except (TypeError, ValueError, RecursionError, msgspec.MsgspecError) as error:
             raise InvalidRequest(f"the value is not a valid {self.name}: {error}") from error
-        for change in found:
-            self._refuse_loss(change)
-        if found and self._full_name not in _warned:
-            _warned.add(self._full_name)
-            warnings.warn(
-                f"a store with model={self.name} does not read back what is written: {found[0].path:.200} (of type"
-                f" {type(found[0].written).__name__}) is changed or dropped; write exactly the types that the model"
-                " declares, or declare the others in it",
-                stacklevel=1,  # a sync client's caller may be on another thread
-            )
+        if found:
+            # An object's own change comes before those of its fields, which say more precisely what is lost.
+            change = next((each for each in found if each.is_masked_secret or each.is_lost_number), found[0])
+            raise InvalidRequest(f"cannot store this {self.name}: {change.path:.200} {self._describe(change)}")
         return contents.RawJson(raw.decode())
 
-    def _refuse_loss(self, change: Change) -> None:
-        """Raise InvalidRequest if storing a value as JSON would lose important information.
-
-        `change` is one difference between the value and what would be read back. It is refused if a secret is masked,
-        an infinity becomes null, or an instance becomes another model of the same union.
-        """
+    def _describe(self, change: Change) -> str:
+        """Return what JSON would do to a part of a value, and the remedy."""
         written = change.written
-        read = change.read
         if change.is_masked_secret:
-            problem = f'is a secret, which would be stored as "{MASK}": give the field a serializer, or make it a str'
-        elif change.is_lost_infinity:
-            problem = f"is {written}, which JSON would store as null: use a finite number, None or a string"
-        elif self._is_read_by_pydantic and _are_unrelated_models(written, read):
-            problem = (
-                f"would be read back as {type(read).__name__} instead of {type(written).__name__}: give each model"
-                " of the union a Literal field with a value of its own"
+            return f'is a secret, which would be stored as "{MASK}": give the field a serializer, or make it a str'
+        if change.is_lost_number:
+            return f"is {written}, which JSON would store as null: use a finite number, None or a string"
+        if self._is_read_by_pydantic and _are_unrelated_models(written, change.read):
+            return (
+                f"would be read back as {type(change.read).__name__} instead of {type(written).__name__}: give each"
+                " model of the union a Literal field with a value of its own"
             )
-        else:
-            return
-        raise InvalidRequest(f"cannot store this {self.name}: {change.path:.200} {problem}")
+        return (
+            f"(of type {type(written).__name__}) would not be read back unchanged: write exactly the types that the"
+            " model declares, or declare the others in it"
+        )
+
+    def with_unknown_fields(self, stored: bytes, made: bytes) -> bytes:
+        """Return the JSON text `made`, which replaces `stored`, with the fields of that text that the model ignores.
+
+        Raises InvalidRequest if such a field has no certain place in `made`.
+        """
+        try:
+            known = self._encoder.encode(self._parse(stored))
+        except (TypeError, ValueError, RecursionError, msgspec.MsgspecError):
+            return made  # the caller cannot have derived its value from one that the model rejects
+        if known == stored:
+            return made
+        decode = msgspec.json.decode
+        try:
+            return msgspec.json.encode(carry_over(decode(stored), decode(known), decode(made), self._rewrite))
+        except CannotCarry as error:
+            raise InvalidRequest(
+                f"cannot store this {self.name}: it could lose the stored {error!s:.200}, which the model does not"
+                " know; declare that in the model, or change the value through a store without model="
+            ) from error
+
+    def _rewrite(self, plain: Any) -> Any:
+        """Return the decoded JSON that the model writes after it has read `plain`. Raises ValueError."""
+        try:
+            return msgspec.json.decode(self._encoder.encode(self._parse(msgspec.json.encode(plain))))
+        except (TypeError, LookupError, msgspec.MsgspecError) as error:  # a validator may look up a missing field
+            raise ValueError(str(error)) from error
 
     def keeps_fields(self, raw: bytes) -> bool:
         """Return whether the model accepts the JSON object `raw` without dropping any of its fields."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Iterator, Mapping, Set
-from math import isinf, isnan
+from math import isfinite, isnan
 from typing import Any, Final, NamedTuple
 
 MASK: Final = "**********"
@@ -30,12 +30,9 @@ class Change(NamedTuple):
         return is_equal(read, MASK.encode() if isinstance(read, bytes) else MASK)
 
     @property
-    def is_lost_infinity(self) -> bool:
-        """Whether JSON has turned an infinity into null.
-
-        A NaN that becomes null does not count, because NaN commonly means a missing value.
-        """
-        return isinstance(self.written, float) and isinf(self.written) and self.read is None
+    def is_lost_number(self) -> bool:
+        """Whether JSON has turned an infinity or a NaN into null."""
+        return isinstance(self.written, float) and not isfinite(self.written) and self.read is None
 
 
 def is_equal(written: Any, read: Any) -> bool:

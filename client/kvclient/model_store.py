@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from kvclient import content as contents
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item
 from kvclient.model import Model
@@ -90,7 +91,10 @@ class ModelStore(Store):
         return is_lock(item) and not self._model.keeps_fields(item.raw)
 
     async def update(self, key: str, function: Callable[[Any], Any], *, default: Any = None, **options: Any) -> Item:
-        """Run `Store.update` with a function that takes and returns an instance of the model."""
+        """Run `Store.update` with a function that takes and returns an instance of the model.
+
+        The stored fields that the model does not know are carried over.
+        """
 
         def on_plain(value: Any) -> Any:
             if isinstance(value, _Default):
@@ -99,7 +103,9 @@ class ModelStore(Store):
                 raise InvalidRequest(
                     f"the value of {key!r:.80} is bytes, not a {self._model.name}: replace it with put"
                 )
-            return self._model.to_json(function(self._model.from_json(key, msgspec.json.encode(value))))
+            stored = msgspec.json.encode(value)
+            made = self._model.to_json(function(self._model.from_json(key, stored)))
+            return contents.RawJson(self._model.with_unknown_fields(stored, made.encode()).decode())
 
         return await self._plain().update(key, on_plain, default=_Default(default), **options)
 
@@ -113,7 +119,16 @@ class ModelStore(Store):
             replace(each, value=self._model.to_json(each.value)) if isinstance(each, Put) else each
             for each in (operations if isinstance(operations, Sequence) else (operations,))
         ]
-        return super()._part(label, plain)
+        part = super()._part(label, plain)
+        part.carry_over = self._carry_over
+        return part
+
+    def _carry_over(self, old: bytes, new: bytes) -> bytes:
+        """Return the content `new` with the fields of the content `old` that the model does not know."""
+        if not contents.is_json(old):
+            return new
+        made = self._model.with_unknown_fields(contents.payload(old), contents.payload(new))
+        return contents.encode(contents.RawJson(made.decode()))
 
 
 name_methods_after(Store, ModelStore)

@@ -1138,7 +1138,7 @@ class Transaction(Generic[V]):
         """Buffer a write of `value` to `key`, to be applied at commit.
 
         If the transaction has read the key, the commit requires it to be unchanged. Otherwise the write is
-        unconditional.
+        unconditional. If it has read the key through a model, the stored fields that the model does not know are kept.
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
@@ -1229,8 +1229,8 @@ class Session(Store):
                 and must not block.
             model: A dataclass, attrs class, `TypedDict`, msgspec struct or pydantic model, or a union of pydantic
                 models or of tagged structs. Values are then instances of it, which are stored as plain JSON and
-                validated when they are written and when `Item.value` is read. A write that would lose a secret or an
-                infinity is refused. Any other change, such as a NaN or a subclass's fields, causes one warning.
+                validated when they are written and when `Item.value` is read. A value that would not read back
+                unchanged is refused. `update` and `atomically` keep the stored fields that the model does not know.
 
         Returns:
             The store. Options that are None are inherited from the client, and then from the cluster's settings for the

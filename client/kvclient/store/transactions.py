@@ -305,7 +305,9 @@ class TransactionCalls(KeyCalls[V]):
             )
             part = other._part(key, operations)
             w = max(part.w, min(self._defaults.plans.strong_w, other._defaults.settings.replicas))
-            return KeySteps(label, part.key, part.name, part.steps, part.present, w)
+            part.label = label
+            part.w = w
+            return part
         name = self._defaults.row_name(key)
         steps = make_steps(operations, self._defaults.ttl_ms, self._defaults.plans.write.check)
         if len(steps) > 1 and self.type != "value":

@@ -74,7 +74,7 @@ def basic_writes(store_type: StoreType) -> list[Step]:
 
 def _is_alias(form: Step, store_type: StoreType) -> bool:
     if form.name == "incr" or (form.name in LISTINGS and form.level == "session"):
-        return True  # an add, or a listing at the default level
+        return True  # an add, or a strong listing
     if store_type == "counter" and form.name in ("put", "delete"):
         return form.level != "strong" and form.expect is None  # these are strong at every level
     return store_type != "value" and form.name in ("put_many", "delete_many")  # loops of single calls

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import warnings
 from dataclasses import dataclass, field, replace
 from datetime import date
 from math import inf, nan
@@ -113,13 +112,13 @@ class Limits:
     steps: frozenset[float | None] = frozenset()
 
 
-async def test_a_nan_is_stored_as_null_with_a_warning(kv):
+async def test_a_nan_is_refused(kv):
     @dataclass
     class Reading:
         celsius: float | None
 
-    with pytest.warns(UserWarning, match=r"value\.celsius"):
-        assert (await kv.store("readings", model=Reading).put("k", Reading(nan))).value == Reading(None)
+    with pytest.raises(kvclient.InvalidRequest, match=r"value\.celsius is nan"):
+        await kv.store("readings", model=Reading).put("k", Reading(nan))
 
 
 @pytest.mark.parametrize("value", [Limits(inf), Limits(anything={1: [(-inf,)]}), Limits(steps=frozenset({1.0, inf}))])
@@ -143,7 +142,7 @@ async def test_a_secret_is_refused_unless_its_model_serializes_it(kv):
     assert (await kv.store("logins", model=login).put("k", login(token=text))).value.token == text
 
 
-async def test_another_difference_is_stored_with_one_warning_for_each_model(kv):
+async def test_any_other_difference_is_refused(kv):
     @dataclass(eq=False)
     class Animal:
         name: str | None
@@ -152,13 +151,12 @@ async def test_another_difference_is_stored_with_one_warning_for_each_model(kv):
     class Dog(Animal):
         tricks: int
 
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        await kv.store("animals", model=Animal).put("k", Animal(None))
-        assert not caught
-        for _ in range(2):
-            assert type((await kv.store("animals", model=Animal).put("k", Dog("Rex", 3))).value) is Animal
-    assert ["model=Animal does not read back" in str(each.message) for each in caught] == [True]
+    animals = kv.store("animals", model=Animal, consistency="strong")
+    await animals.put("k", Animal(None))
+    for write in (animals.put("k", Dog("Rex", 3)), animals.update("k", lambda _: Dog("Rex", 3))):
+        with pytest.raises(kvclient.InvalidRequest, match=r"value \(of type Dog\) would not be read back"):
+            await write
+    assert (await animals.get("k")).value.name is None
 
 
 @pytest.mark.extras

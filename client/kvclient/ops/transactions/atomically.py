@@ -87,7 +87,7 @@ def note_writes(context: ClientContext, parts: Iterable[KeySteps]) -> None:
 class _Touched:
     """A key that the transaction function has read, written, or both."""
 
-    __slots__ = ("body", "is_checked", "part")
+    __slots__ = ("body", "is_checked", "is_typed", "part")
 
     def __init__(self, part: KeySteps, body: bytes | None = None) -> None:
         self.part = part
@@ -96,6 +96,8 @@ class _Touched:
         """The encoded version and value that were read, or None if the key was not read."""
         self.is_checked = False
         """Whether the commit must validate that the key is unchanged since it was read."""
+        self.is_typed = False
+        """Whether the function has read the key through a model, which hides the fields that it does not know."""
 
     @property
     def item(self) -> Item | None:
@@ -191,6 +193,7 @@ class Transaction(Generic[V]):
             read = _Touched(part, await self._read(part.name))
             touched = self._run.setdefault(part.name, read)  # a concurrent read of the key may have finished first
         touched.is_checked = touched.is_checked or (check and touched.body is not None)
+        touched.is_typed = touched.is_typed or part.carry_over is not None
         item = touched.item
         return item and part.present(item)  # the key may have been accessed through another handle before
 
@@ -220,7 +223,7 @@ class Transaction(Generic[V]):
         """Buffer a write of `value` to `key`, to be applied at commit.
 
         If the transaction has read the key, the commit requires it to be unchanged. Otherwise the write is
-        unconditional.
+        unconditional. If it has read the key through a model, the stored fields that the model does not know are kept.
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
@@ -247,7 +250,12 @@ class Transaction(Generic[V]):
 
     def _write(self, key: str, operation: Operation) -> None:
         part = self._part(key, operation)
-        self._run.setdefault(part.name, _Touched(part)).write(part)
+        touched = self._run.get(part.name) or _Touched(part)
+        if isinstance(operation, Put) and part.carry_over and touched.is_typed and (old := touched.item):
+            action, check, etag, content, ttl_ms = part.steps[0]
+            part.steps = [(action, check, etag, part.carry_over(old._content, content), ttl_ms)]
+        touched.write(part)
+        self._run[part.name] = touched
 
     def _part(self, key: Any, *operations: Operation) -> KeySteps:
         if self._run.is_over:

@@ -1,0 +1,124 @@
+"""An update or a transaction through a model keeps the stored fields that the model does not know."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Any
+from uuid import uuid4
+
+import msgspec
+import pytest
+
+import kvclient
+from kvclient.model import Model
+
+
+@dataclass(frozen=True)
+class Line:
+    product: str
+    count: int = 1
+
+
+@dataclass
+class Cart:
+    visits: int = 0
+    best: Line | None = None
+    lines: list[Line] = field(default_factory=list)
+    saved: dict[str, Line] = field(default_factory=dict)
+
+
+TEA = {"product": "tea", "count": 1, "note": "green"}
+MILK = {"product": "milk", "count": 1, "note": "oat"}
+JAM = {"product": "jam", "count": 1}
+STORED = {"visits": 1, "best": TEA, "lines": [TEA, MILK], "saved": {"a": MILK}, "address": {"city": "London"}}
+
+
+def changed(kind: Any, stored: Any, function: Any) -> Any:
+    model, raw = Model(kind), msgspec.json.encode(stored)
+    made = model.to_json(function(model.from_json("k", raw)))
+    return msgspec.json.decode(model.with_unknown_fields(raw, made.encode()))
+
+
+async def test_an_update_keeps_unknown_fields_and_a_put_does_not(kv: Any) -> None:
+    carts = kv.store("default", model=Cart)
+    await kv.put("k", STORED)
+    cart = (await carts.update("k", lambda cart: replace(cart, visits=2))).value
+    assert (await kv.get("k", consistency="strong")).value == STORED | {"visits": 2}
+    assert b"London" not in (await carts.put("k", cart)).raw
+
+
+@pytest.mark.parametrize("store", ["default", "other"])
+async def test_a_transaction_keeps_unknown_fields_only_of_a_value_that_it_has_read(kv: Any, store: str) -> None:
+    keys = ("read", "unread", "deleted")
+    await kv.store(store).put_many(dict.fromkeys(keys, STORED), raise_errors=True)
+
+    async def visit(tx: Any) -> None:
+        carts = tx.store(kv.store(store, model=Cart))
+        for _ in range(2):
+            cart = (await carts.get("read")).value
+            carts.put("read", replace(cart, visits=cart.visits + 1))
+        carts.put("unread", cart)
+        await carts.get("deleted")
+        carts.delete("deleted")
+        carts.put("deleted", cart)
+
+    await kv.atomically(visit)
+    found = await kv.store(store).snapshot(keys)
+    assert found["read"].value == STORED | {"visits": 3}
+    assert ["address" in found[key].value for key in keys] == [True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({"best": Line("tea", 2)}, {"best": TEA | {"count": 2}}),
+        ({"best": None, "saved": {}}, {"best": None, "saved": {}}),
+        ({"lines": [Line("milk")]}, {"lines": [MILK]}),
+        ({"lines": [Line("jam"), Line("milk"), Line("tea")]}, {"lines": [JAM, MILK, TEA]}),
+    ],
+)
+def test_a_nested_field_stays_with_its_object(change: Any, expected: Any) -> None:
+    assert changed(Cart, STORED, lambda cart: replace(cart, **change)) == STORED | expected
+
+
+@pytest.mark.parametrize(
+    ("lines", "change"),
+    [
+        ([TEA, MILK], {"lines": [Line("tea"), Line("jam")]}),
+        ([TEA, MILK], {"saved": {"b": Line("milk")}}),
+        ([TEA, TEA | {"note": "black"}], {"lines": [Line("tea")]}),
+    ],
+    ids=["changed or replaced", "moved", "one of two that look equal"],
+)
+def test_a_change_that_leaves_a_field_without_a_certain_place_is_refused(lines: Any, change: Any) -> None:
+    with pytest.raises(kvclient.InvalidRequest, match=r"could lose the stored value.*\['note'\]"):
+        changed(Cart, STORED | {"lines": lines}, lambda cart: replace(cart, **change))
+
+
+def test_the_elements_of_a_set_keep_their_own_fields() -> None:
+    stored = [{"product": str(number), "count": 1, "note": number} for number in range(20)]
+    assert sorted(changed(frozenset[Line], stored, lambda lines: lines), key=lambda line: line["note"]) == stored
+
+
+def test_a_field_that_is_reset_to_an_omitted_default_does_not_return() -> None:
+    class Sparse(msgspec.Struct, omit_defaults=True):
+        visits: int = 0
+
+    assert changed(Sparse, {"visits": 5, "new": 1}, lambda _: Sparse()) == {"new": 1}
+    assert changed(Sparse, {"visits": 0, "new": 1}, lambda _: Sparse(5)) == {"visits": 5, "new": 1}
+
+
+def test_a_random_default_does_not_make_a_field_look_known() -> None:
+    kind = msgspec.defstruct("Random", [("id", str, msgspec.field(default_factory=lambda: uuid4().hex))])
+    assert changed(kind, {"new": 1}, lambda value: value)["new"] == 1
+
+
+@pytest.mark.extras
+@pytest.mark.parametrize("names", [("old", "visits"), ("visits", "old")])
+def test_a_field_that_the_model_reads_under_another_name_is_not_carried_over(names: tuple[str, str]) -> None:
+    pydantic = pytest.importorskip("pydantic")
+    kind = pydantic.create_model(
+        "User", visits=(int, pydantic.Field(0, validation_alias=pydantic.AliasChoices(*names)))
+    )
+    for old in (0, 5) if names[0] == "old" else (5,):
+        assert changed(kind, {"old": old, "new": 1}, lambda _: kind(visits=7)) == {"visits": 7, "new": 1}
