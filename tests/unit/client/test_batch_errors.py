@@ -64,6 +64,6 @@ async def test_a_listing_that_fails_after_deletes_makes_delete_prefix_partial(pa
         pass
 
     with pytest.raises(kvclient.QuorumUnreachable) as raised:
-        await count_and_delete.delete_pages(listed(), delete)
+        await count_and_delete.delete_pages(listed(), delete, set())
     assert raised.value.outcome == outcome
     assert str(raised.value) == "no quorum" + pages * "; however, the call has changed other keys"
