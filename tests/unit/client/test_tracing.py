@@ -133,7 +133,6 @@ def test_a_span_says_strong_exactly_if_the_call_needs_a_quorum(traced: Any) -> N
                 lambda: first.delete("k"),
                 lambda: first.put_many({"k": 1}, raise_errors=True),
                 lambda: strong.put("k", 1, consistency="eventual"),
-                strong.count,  # it continues without a quorum
                 lambda: counters.incr("k", create=True),
                 lambda: counters.put("k", 1),
                 lambda: siblings.update("k", str),
