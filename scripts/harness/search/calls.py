@@ -261,6 +261,7 @@ async def _put(call: Call) -> None:
     etag = call.expected[key][1] if step.expect else None
     create = step.expect is not None and etag is None
     if "beside" in step.also:
+        etag, create = None, False  # such a put refuses a condition
         call.begin_write("incr", key, step.value)
     else:
         must_be_absent = create or "concurrency" in step.also
