@@ -16,7 +16,7 @@ from kvclient.net.addressing import credentials
 from kvnode.config import Config, local
 from kvnode.faults.interface import Faults
 from kvnode.testing.real import Cluster, Processes, RealFaults
-from kvnode.testing.simulated import Simulator
+from kvnode.testing.simulated import URL_VARIABLE, Simulator, simulated_url
 from kvnode.util.system import NODE_PLATFORMS
 
 
@@ -62,9 +62,11 @@ def _kv_anonymous(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def kv_cluster(_kv_processes: Processes, _kv_anonymous: None) -> Cluster:
-    """A cluster of real nodes, all serving and with empty stores: `kvclient.connect(kv_cluster.address)`."""
-    return _kv_processes.fresh()
+def kv_cluster(_kv_processes: Processes, _kv_anonymous: None, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """A cluster of real nodes, all serving and with empty stores. During the test, `KVNODE_URL` names it."""
+    cluster = _kv_processes.fresh()
+    monkeypatch.setenv(URL_VARIABLE, f"kvnode://{cluster.address}")
+    return cluster
 
 
 @pytest.fixture
@@ -74,7 +76,9 @@ def kv_faults(kv_cluster: Cluster, _kv_processes: Processes) -> Faults:
 
 
 @pytest.fixture
-def simulated(kv_config: Config, request: pytest.FixtureRequest, _kv_anonymous: None) -> Simulator:
+def simulated(
+    kv_config: Config, request: pytest.FixtureRequest, _kv_anonymous: None, monkeypatch: pytest.MonkeyPatch
+) -> Simulator:
     """Runs an async function against a simulated cluster in virtual time: `simulated(scenario, seeds=50)`."""
     seed = request.config.getoption("kv_seed")
     count = request.config.getoption("kv_seeds")
@@ -82,7 +86,10 @@ def simulated(kv_config: Config, request: pytest.FixtureRequest, _kv_anonymous: 
     with suppress(ValueError):  # on Windows, no relative path leads to another drive
         file = Path(os.path.relpath(file, request.config.invocation_params.dir))
     command = shlex.join(["pytest", f"{file.as_posix()}::{request.node.nodeid.partition('::')[2]}"])
-    return Simulator(_local_copy(kv_config), command, range(count or 0) if seed is None else [seed])
+    config = _local_copy(kv_config)
+    if "kv_cluster" not in request.fixturenames:  # the test may also connect before or after its scenario
+        monkeypatch.setenv(URL_VARIABLE, simulated_url(config))
+    return Simulator(config, command, range(count or 0) if seed is None else [seed])
 
 
 def _local_copy(config: object) -> Config:

@@ -6,6 +6,7 @@ Within a simulated process, callbacks run in the order that asyncio guarantees, 
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
@@ -22,6 +23,7 @@ from kvnode.faults.partition import Pair, describe
 from kvnode.faults.schedule import CALLS, Inject, chosen_kinds, draw_s, partitioning, schedule
 from kvnode.testing.simulation.world import MAIN, SimHost, SimWorld
 
+URL_VARIABLE = "KVNODE_URL"
 PARTITIONS_A_NODE = 4
 """Number of partitions per simulated node.
 
@@ -339,6 +341,8 @@ class Simulator:
     def __call__(self, scenario: Scenario, *, seeds: int | Sequence[int] = 50, timeout: float = 600) -> None:
         """Run `await scenario(simulation)` on a new cluster for each seed.
 
+        During a run, `KVNODE_URL` names the simulated cluster, so `kvclient.connect()` needs no address.
+
         The exception of the first failing run is re-raised, with a note that gives its seed and recent events.
 
         Args:
@@ -360,7 +364,11 @@ class Simulator:
             raise ValueError(f"seeds={seeds!r} would run nothing: pass a count of 1 or more, or a list of seeds")
         config = _virtual(self.config)
         for seed in chosen:
-            with _seeded(seed), closing(SimWorld(seed, config, fifo=True)) as world:
+            with (
+                _seeded(seed),
+                _connecting_to(simulated_url(config)),
+                closing(SimWorld(seed, config, fifo=True)) as world,
+            ):
                 world.notes_writers = True
                 for host in world.hosts:
                     world.start(host.index)
@@ -383,6 +391,25 @@ def _virtual(config: Config) -> Config:
     """
     nodes = tuple(replace(node, host=f"{node.id}.simulation.invalid") for node in config.nodes)
     return replace(config, nodes=nodes, partitions=PARTITIONS_A_NODE << (len(nodes) - 1).bit_length())
+
+
+def simulated_url(config: Config) -> str:
+    """Return the connection URL of the simulated cluster with `config`. Outside a scenario, it reaches nothing."""
+    return "kvnode://" + ",".join(node.address for node in _virtual(config).nodes)
+
+
+@contextmanager
+def _connecting_to(where: str) -> Iterator[None]:
+    """Make `connect()` without an address use `where`, instead of the developer's own cluster."""
+    before = os.environ.get(URL_VARIABLE)
+    os.environ[URL_VARIABLE] = where
+    try:
+        yield
+    finally:
+        if before is None:
+            os.environ.pop(URL_VARIABLE, None)
+        else:
+            os.environ[URL_VARIABLE] = before
 
 
 @contextmanager

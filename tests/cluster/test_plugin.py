@@ -71,6 +71,20 @@ def test_real_node_tests_share_one_cluster_that_stops_with_the_session(shop: Pat
 
 
 @pytest.mark.slow
+def test_the_fixtures_replace_the_developers_own_url_during_a_test(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVNODE_URL", "kvnode://own.invalid")
+    (shop / "test_url.py").write_text(
+        "import os\n"
+        "def url(): return os.environ['KVNODE_URL']\n"
+        "def test_real(kv_cluster): assert url() == f'kvnode://{kv_cluster.address}'\n"
+        "def test_both(kv_cluster, simulated): assert url() == f'kvnode://{kv_cluster.address}'\n"
+        "def test_simulated(simulated): assert url().startswith('kvnode://n1.simulation.invalid')\n"
+        "def test_afterwards(): assert url() == 'kvnode://own.invalid'\n"
+    )
+    assert "4 passed" in run(shop, "pytest test_url.py")
+
+
+@pytest.mark.slow
 def test_all_nodes_including_paused_ones_exit_when_pytest_is_killed(shop: Path) -> None:
     (shop / "test_dies.py").write_text("import os\ndef test(kv_faults): kv_faults.pause('n1'); os.kill(os.getpid(), 9)")
     run(shop, "pytest test_dies.py", fails=True)

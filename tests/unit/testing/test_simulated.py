@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from collections.abc import Callable
 from contextlib import suppress
@@ -49,6 +50,17 @@ def test_an_outage_stops_strong_writes_until_it_is_healed(name: str) -> None:
             assert (await kv.get("before")).value == 1
 
     simulated(scenario, seeds=1)
+
+
+def test_connect_without_an_address_reaches_the_simulated_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(sim: Simulation) -> None:
+        assert os.environ["KVNODE_URL"] == f"kvnode://{sim.address}"
+        async with kvclient.connect() as kv:
+            assert await kv.get("k") is None
+
+    monkeypatch.setenv("KVNODE_URL", "kvnode://own.invalid")
+    simulated(scenario, seeds=1)
+    assert os.environ["KVNODE_URL"] == "kvnode://own.invalid"
 
 
 @pytest.mark.slow
