@@ -36,19 +36,19 @@ def new_cache(request: pytest.FixtureRequest, url: str) -> Any:
     """A function that creates a cache with a serializer, through an option or a subclass."""
     from kvclient.integrations import cachelib, django
 
-    def create(serializer: type | None = None, *, allow_pickle: bool = True) -> Any:
+    def create(serializer: type | None = None, *, allow_pickle: bool | None = None) -> Any:
         if request.param == "django":
             options = {"serializer": serializer, "ALLOW_PICKLE": allow_pickle}
             return django.KvnodeCache(url, {"OPTIONS": options, "KEY_PREFIX": request.node.name})
         subclass = type("Cache", (cachelib.KvnodeCache,), {"serializer": serializer()} if serializer else {})
-        return subclass(url, key_prefix=request.node.name, allow_pickle=allow_pickle and None)
+        return subclass(url, key_prefix=request.node.name, allow_pickle=allow_pickle)
 
     return create
 
 
 def test_a_chosen_serializer_is_used(new_cache: Any) -> None:
     new_cache(Json).set_many({"cart": ("tea", 1.5), "huge": 2**70, "count": -1})
-    for cache in (new_cache(Json), new_cache(Json, allow_pickle=False)):
+    for cache in (new_cache(Json), new_cache(Json, allow_pickle=True)):
         assert [cache.get(key) for key in ("cart", "huge", "count")] == [["tea", 1.5], 2**70, -1]
 
 
@@ -60,8 +60,8 @@ def test_output_that_was_stored_as_a_json_value_is_read_by_the_serializer(new_ca
     assert new_cache(Verbatim).get("cart") == b'["tea"]'
 
 
-def test_pickle_is_a_fallback_with_a_warning_until_it_is_forbidden(new_cache: Any) -> None:
-    lenient, strict = new_cache(Json), new_cache(Json, allow_pickle=False)
+def test_pickle_is_a_fallback_only_if_it_is_allowed(new_cache: Any) -> None:
+    lenient, strict = new_cache(Json, allow_pickle=True), new_cache(Json)
     new_cache().set("old", (1, 2))
     with pytest.warns(UserWarning, match="cannot serialize a set, so it is pickled"):
         lenient.set("new", {1})
@@ -74,7 +74,7 @@ def test_pickle_is_a_fallback_with_a_warning_until_it_is_forbidden(new_cache: An
 
 @pytest.mark.filterwarnings("ignore:a cached value")
 def test_bytes_that_look_like_a_pickle_are_not_unpickled(new_cache: Any) -> None:
-    for cache in (new_cache(Verbatim), new_cache(Verbatim, allow_pickle=False)):
+    for cache in (new_cache(Verbatim), new_cache(Verbatim, allow_pickle=True)):
         cache.set("upload", pickle.dumps("code"))
         assert cache.get("upload") == pickle.dumps("code")
 
@@ -90,6 +90,26 @@ def test_pickle_cannot_be_forbidden_without_another_serializer(new_cache: Any) -
 
     with pytest.raises((ImproperlyConfigured, kvclient.InvalidRequest), match="serializer"):
         new_cache(allow_pickle=False).set("key", "value")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"serializer": "json.missing"},
+        {"serializer": ""},
+        {"serializer": object},
+        {"SERIALIZER": Json},
+        {"ALLOW_PICKLE": "False"},
+        {"IGNORE_EXCEPTIONS": "True"},
+    ],
+)
+def test_an_invalid_option_of_djangos_cache_is_refused(url: str, options: dict[str, Any]) -> None:
+    from django.core.exceptions import ImproperlyConfigured
+
+    from kvclient.integrations.django import KvnodeCache
+
+    with pytest.raises(ImproperlyConfigured, match=next(iter(options))):
+        KvnodeCache(url, {"OPTIONS": options})
 
 
 def test_an_assigned_serializer_never_falls_back_to_pickle_by_default(url: str) -> None:
@@ -140,8 +160,7 @@ def test_a_function_as_key_prefix_is_called_for_each_use(url: str) -> None:
     ("options", "text"),
     [
         ({"db": 1, "pool_class": "x"}, "ignores the cache options db, pool_class"),
-        ({"serializer": "no.such.Class"}, "serializer is ignored"),
-        ({"IGNORE_EXCEPTIONS": "False"}, "IGNORE_EXCEPTIONS is ignored"),
+        ({"MAX_ENTRIES": 10}, "ignores the cache options MAX_ENTRIES"),
     ],
 )
 def test_a_django_option_that_has_no_effect_causes_a_warning(url: str, options: dict[str, Any], text: str) -> None:

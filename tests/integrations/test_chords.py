@@ -171,6 +171,15 @@ def test_ignored_added_and_repeated_tasks_take_part_and_nothing_remains(workers:
     assert [item.key.rpartition(".")[2] for item in workers.chord_keys()] in ([], ["1"])  # the second index's receipt
 
 
+def test_adding_a_task_to_a_chord_that_has_ended_raises(workers: Workers) -> None:
+    from celery.exceptions import ChordError
+
+    workers.begin(["a"])
+    workers.finish("a")
+    with pytest.raises(ChordError, match="has ended or expired"):
+        workers.app.backend.add_to_chord(workers.group, workers.result("added"))
+
+
 def test_a_task_is_added_although_the_counter_is_unavailable(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
     workers.begin(["a"])
     real = kvclient.sync.Store.incr

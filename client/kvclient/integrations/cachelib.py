@@ -42,9 +42,7 @@ class KvnodeCache(BaseCache):
     ) -> None:
         """Create the cache. The arguments are those of cachelib's `RedisCache`, except for `url` and `allow_pickle`.
 
-        `allow_pickle` says whether a cache with a custom `serializer` may fall back to pickle. None allows the fallback
-        only if a subclass sets the serializer. kvclient 0.3 pickled the values of such subclasses, and those values
-        must remain readable.
+        `allow_pickle` says whether a cache with a custom `serializer` may fall back to pickle. By default, it may not.
         """
         super().__init__(default_timeout)
         self.ignore_delete_many_errors = ignore_delete_many_errors  # older releases of cachelib lack this parameter
@@ -67,9 +65,7 @@ class KvnodeCache(BaseCache):
         It is built on each access, because Flask-Caching assigns the serializer after the constructor has run.
         """
         replaces_pickle = type(self).serializer is not pickle
-        allow_pickle = self._allow_pickle
-        if allow_pickle is None:
-            allow_pickle = replaces_pickle or self.serializer is pickle
+        allow_pickle = self.serializer is pickle if self._allow_pickle is None else self._allow_pickle
         return ObjectCache(self._kv, Codec(self.serializer, allow_pickle, replaces_pickle))
 
     def _prefix(self) -> str:

@@ -173,9 +173,12 @@ class KvnodeBackend(KeyValueStoreBackend):
             self._chord(group_id).begin(((group_id, None), [result.as_tuple() for result in results]))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        """Make a running chord also wait for `result`."""
+        """Make a running chord also wait for `result`. Raises ChordError if the chord has ended or expired."""
         if not self._chord(chord_id).add(result.as_tuple()):
-            _log.warning("the task %s is not added to the chord %s, which has ended or expired", result.id, chord_id)
+            raise ChordError(
+                f"cannot add the task {result.id} to the chord {chord_id}, which has ended or expired: add it from a"
+                " running task of the chord, within result_chord_expires"
+            )
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
         """Record that a task of a chord has finished.

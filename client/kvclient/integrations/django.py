@@ -1,4 +1,4 @@
-"""Django's cache backend, which also holds cache sessions; see docs/how-to/use-django.md."""
+"""Django's cache backend, which also holds the sessions of `django_sessions`; see docs/how-to/use-django.md."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pickle
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
+from itertools import product
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
@@ -56,7 +57,7 @@ def _in_outage(
             try:
                 return method(self, *arguments, **options)
             except KvError as error:
-                if not (self._ignores_outages and (is_outage(error) or isinstance(error, StoreFull))):
+                if not (self.ignores_outages and (is_outage(error) or isinstance(error, StoreFull))):
                     raise
                 if runtime.monotonic_s() >= _logged_at_s + LOG_INTERVAL_S:
                     _logged_at_s = runtime.monotonic_s()
@@ -69,27 +70,43 @@ def _in_outage(
 
 
 def _flag(options: Mapping[str, Any], name: str, *, default: bool) -> bool:
-    value = options.get(name, default)
-    if isinstance(value, str):  # "False" from an environment variable would count as true
-        warnings.warn(f"the cache option {name} is ignored, because it is a string: use True or False", stacklevel=3)
+    if (value := options.get(name)) is None:
         return default
+    if value not in (True, False):  # "False" from an environment variable would count as true
+        raise ImproperlyConfigured(f"the cache option {name} must be True or False, not {value!r:.80}")
     return bool(value)
 
 
 def _codec(options: Mapping[str, Any]) -> Codec:
     """Create the serializer from a dotted path, a class or an instance, as Django's Redis backend does."""
-    serializer = options.get("serializer") or pickle
-    allow_pickle = _flag(options, "ALLOW_PICKLE", default=True)
+    given = options.get("serializer")
     try:
-        serializer = import_string(serializer) if isinstance(serializer, str) else serializer
+        serializer = pickle if given is None else import_string(given) if isinstance(given, str) else given
         serializer = serializer() if callable(serializer) else serializer
         _ = serializer.dumps, serializer.loads
     except (ImportError, TypeError, AttributeError) as error:
-        warnings.warn(f"the cache option serializer is ignored, because it is unusable: {error}", stacklevel=3)
-        serializer = pickle
+        raise ImproperlyConfigured(
+            f"the cache option serializer is {given!r:.80}, which is unusable ({error}): give an object with the"
+            " methods dumps and loads, its class, or a dotted path to either"
+        ) from error
+    allow_pickle = _flag(options, "ALLOW_PICKLE", default=serializer is pickle)
     if serializer is pickle and not allow_pickle:
         raise ImproperlyConfigured("the cache option ALLOW_PICKLE is False, so the option serializer must name another")
     return Codec(serializer, allow_pickle, replaces_pickle=serializer is not pickle)
+
+
+def _check_names(options: Mapping[str, Any]) -> None:
+    """Refuse an option of this backend in the wrong case, and warn of those that only other backends have."""
+    unknown = [str(name) for name in options if name not in OPTIONS]
+    for name, meant in product(unknown, OPTIONS):
+        if name.lower() == meant.lower():  # a site with django-redis's SERIALIZER would otherwise run pickles
+            raise ImproperlyConfigured(f"kvnode has no cache option {name}: write {meant}")
+    if unknown:
+        warnings.warn(
+            f"kvnode ignores the cache options {', '.join(unknown)}: it has {', '.join(OPTIONS)}, and takes "
+            "timeouts, credentials and other options of the connection from the URL in LOCATION",
+            stacklevel=3,
+        )
 
 
 class KvnodeCache(BaseCache):
@@ -104,14 +121,9 @@ class KvnodeCache(BaseCache):
         super().__init__(params)
         self._kv = connect(location)
         options = params.get("OPTIONS") or {}
-        if unknown := [str(name) for name in options if name not in OPTIONS]:
-            warnings.warn(
-                f"kvnode ignores the cache options {', '.join(unknown)}: it has {', '.join(OPTIONS)}, and takes "
-                "timeouts, credentials and other options of the connection from the URL in LOCATION",
-                stacklevel=2,
-            )
+        _check_names(options)
         self._objects = ObjectCache(self._kv, _codec(options))
-        self._ignores_outages = _flag(options, "IGNORE_EXCEPTIONS", default=False)
+        self.ignores_outages = _flag(options, "IGNORE_EXCEPTIONS", default=False)
 
     @property
     def _blocking(self) -> KvnodeCache:

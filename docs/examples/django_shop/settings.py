@@ -9,7 +9,7 @@ CACHES = {
     "default": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": f"{KVNODE}/cache?{QUERY}"},
     "sessions": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": f"{KVNODE}/logins?{QUERY}"},
 }
-SESSION_ENGINE = "django.contrib.sessions.backends.cache"
+SESSION_ENGINE = "kvclient.integrations.django_sessions"
 SESSION_CACHE_ALIAS = "sessions"
 
 SECRET_KEY = "for this example only"

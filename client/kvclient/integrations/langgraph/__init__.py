@@ -180,14 +180,14 @@ class KvnodeSaver(BaseCheckpointSaver):
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Delete the checkpoints of these runs with their writes. This reads the checkpoints of all threads.
 
-        A checkpoint stays if another run's `DeltaChannel` is rebuilt from it.
+        A checkpoint stays if another run's `DeltaChannel` is rebuilt from it. The call then deletes the others, and
+        raises InvalidRequest.
         """
         wanted = set(map(str, _listed("run_ids", run_ids)))
         if wanted and (kept := delete_runs(self._records, self.serde, wanted)):
-            _log.warning(
-                "checkpoints of the runs %.200r stay, because later runs rebuild a DeltaChannel from them: delete those"
-                " runs too, or the thread",
-                sorted(kept),
+            raise InvalidRequest(
+                f"checkpoints of the runs {sorted(kept)!r:.200} stay, because later runs rebuild a DeltaChannel from"
+                " them: delete those runs too, or the thread"
             )
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
