@@ -14,6 +14,9 @@ from kvclient.base_errors import Outcome as Outcome  # noqa: PLC0414
 from kvclient.item import Item
 from kvclient.wire import codes
 
+RETRY_WITH_ID = "retry with its operation id"
+"""The remedy in the message of an `OutcomeUnknown` that has an operation id."""
+
 
 class EtagMismatch(KvError):
     """A conditional write failed: the key's ETag is not the expected one, or a key to be created already exists.
@@ -174,6 +177,13 @@ class ConfigError(KvError, ValueError):
     """A configuration file or value is invalid; the message names it and the remedy. Nothing was started."""
 
     code = "config"
+
+
+def advise_without_id(error: KvError, remedy: str) -> KvError:
+    """Put `remedy` in place of any advice to retry with an operation id, for a call that takes none. Return `error`."""
+    if isinstance(error, OutcomeUnknown):
+        error.args = (str(error).replace(RETRY_WITH_ID, remedy), *error.args[1:])
+    return error
 
 
 BY_CODE: dict[str, type[KvError]] = {error.code: error for error in KvError.__subclasses__()}

@@ -828,7 +828,8 @@ class Store(StoreHandle[V], GuessedMethods):
 
         Raises:
             EtagMismatch: A put with `ttl="keep"` found no key. Nothing was changed.
-            DeadlineExceeded: No run committed within `timeout`. Nothing was changed.
+            DeadlineExceeded: No run could commit within `timeout`, for example because a key is too busy. Nothing was
+                changed.
             LockNotAcquired: The lock of `lease` was lost or released. Nothing was changed.
             InvalidRequest: The result of `function` is a coroutine or a generator, whose code has not run. Also raised
                 if `function` keeps invalidating its own reads, by writing through the client instead of the
@@ -927,8 +928,9 @@ class Store(StoreHandle[V], GuessedMethods):
             KvError: The cluster was unavailable when `wait` ended, or rejected a request. If the lock was taken
                 regardless, it expires after `ttl`.
 
-        Waiters are served in order of arrival, and keep waiting during an outage of the cluster. The lock is not
-        reentrant: if `wait` is None and this thread already holds it, the client warns once, and waits.
+        Waiters are served in order of arrival, and keep waiting during an outage of the cluster. If so many wait that
+        their `wait` runs out, one that gives up passes its place to a later one. The lock is not reentrant: if `wait`
+        is None and this thread already holds it, the client warns once, and waits.
         """
         return Lock(key, lambda caller: self._hold(lambda store: store._lock(key, ttl, wait, value, caller)))
 
@@ -1085,7 +1087,7 @@ class Transaction(Generic[V]):
 
         Args:
             name: The name of the other store, or a handle from `kv.store` of the same client. With a handle, the view
-                has its model or merge function, and its default `ttl`.
+                has its model or merge function, and its default `ttl`. With a name, it has only the client's defaults.
 
         Returns:
             A `Transaction` whose reads and writes are committed together with those of this one.

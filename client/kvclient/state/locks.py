@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakValueDictionary
 
+from kvclient.state.key_turns import KeyTurns
 from kvclient.state.stalls import Stalls
 
 
@@ -65,10 +66,10 @@ class Locks:
         """The `LockQueue` of each lock that this client waits for or holds, by store and key."""
         self.held: dict[tuple[str, str, object], object] = {}
         """Maps (store, key, holding task or thread) to the `Lease.lost` signal of each lock that this client holds."""
-        self.keys: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
-        """Maps each key that caused a transaction conflict to an in-process lock.
+        self.keys: WeakValueDictionary[bytes, KeyTurns] = WeakValueDictionary()
+        """Maps each key that caused a conflict to the turns that this client's calls on that key then take.
 
-        This client's transactions on that key take the lock, so that they run one at a time.
+        Updates with an operation id have turns of their own, under the key with zero bytes before it.
         """
         self.computations: dict[bytes, Turn] = {}
         """The current turn of each key for which a `get_or_compute` call is in progress."""

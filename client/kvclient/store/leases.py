@@ -63,8 +63,9 @@ class LeaseCalls(StoreBase[V]):
             KvError: The cluster was unavailable when `wait` ended, or rejected a request. If the lock was taken
                 regardless, it expires after `ttl`.
 
-        Waiters are served in order of arrival, and keep waiting during an outage of the cluster. The lock is not
-        reentrant: if `wait` is None and this task already holds it, the client warns once, and waits.
+        Waiters are served in order of arrival, and keep waiting during an outage of the cluster. If so many wait that
+        their `wait` runs out, one that gives up passes its place to a later one. The lock is not reentrant: if `wait`
+        is None and this task already holds it, the client warns once, and waits.
         """
         self._lock_request(key, ttl, wait, value)
         return Lock(key, partial(self._lock, key, ttl, wait, value))

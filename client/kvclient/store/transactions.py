@@ -226,7 +226,8 @@ class TransactionCalls(KeyCalls[V]):
 
         Raises:
             EtagMismatch: A put with `ttl="keep"` found no key. Nothing was changed.
-            DeadlineExceeded: No run committed within `timeout`. Nothing was changed.
+            DeadlineExceeded: No run could commit within `timeout`, for example because a key is too busy. Nothing was
+                changed.
             LockNotAcquired: The lock of `lease` was lost or released. Nothing was changed.
             InvalidRequest: The result of `function` is a coroutine or a generator, whose code has not run. Also raised
                 if `function` keeps invalidating its own reads, by writing through the client instead of the

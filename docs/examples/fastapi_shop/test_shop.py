@@ -11,7 +11,6 @@ import kvclient.sync
 
 @pytest.fixture
 def client(kv_cluster, monkeypatch):
-    monkeypatch.setenv("KVNODE_URL", f"kvnode://{kv_cluster.address}")
     monkeypatch.setenv("SHOP_PASSWORD", "secret")
     with kvclient.sync.connect() as kv:
         kv.store("stock").put("teapot", 3, create=True)

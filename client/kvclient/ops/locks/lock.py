@@ -13,13 +13,14 @@ import warnings
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import suppress
+from math import inf
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from kvclient import content as contents
 from kvclient import runtime, tasks
-from kvclient.errors import DeadlineExceeded, EtagMismatch, KvError, LockNotAcquired, NotConnected
+from kvclient.errors import DeadlineExceeded, EtagMismatch, KvError, LockNotAcquired, NotConnected, advise_without_id
 from kvclient.item import Item
 from kvclient.net.routing.pool import task_failure
 from kvclient.ops.locks.lock_queue import RETRY_PAUSE_S, LockQueue, LockStore, Waiter, is_transient
@@ -311,7 +312,8 @@ class _Attempts:
         self._store = store
         self._request = request
         self._until_s = None if request.wait_s is None else context.loop.time() + request.wait_s
-        self._waiter = Waiter(request.ttl_s)
+        half_time_s = inf if request.wait_s is None else context.loop.time() + request.wait_s / 2
+        self._waiter = Waiter(request.ttl_s, half_time_s)
         self._queue = None if request.wait_s == 0 else LockQueue.enter(context, store, request.key, self._waiter)
         self._keeper: asyncio.Task[None] | None = None
         self.lease: Lease | None = None
@@ -352,6 +354,7 @@ class _Attempts:
 
         Raises LockNotAcquired if the lock cannot be taken, or the error of a read if the cluster is unavailable.
         """
+        queue.pass_on_place(self._waiter)
         self._leave()
         holder = None
         is_free = False
@@ -393,7 +396,7 @@ class _Attempts:
         held_keys.track(context.pool, keeper, lease._held)
         await asyncio.wait((lease.taken,))
         if (error := lease.taken.result()) is not None:
-            raise error
+            raise advise_without_id(error, "ask for the lock again")
         keeper.add_done_callback(lambda _: self._leave())  # a holder that has lost the lock must not block the queue
         return lease
 

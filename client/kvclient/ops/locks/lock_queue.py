@@ -19,6 +19,8 @@ Invariants:
 - A client writes its presence key before its tickets appear in the queue.
 - A waiter waits only for smaller tickets, and a client's tickets increase, so waiters cannot wait in a cycle.
 - Only a client's first waiter makes requests. Waiters that arrive together share a ticket, and are ordered locally.
+
+The one exception to the order is an overloaded lock; see `LockQueue.pass_on_place`.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -126,8 +129,10 @@ class _Presence(NamedTuple):
 class Waiter:
     """One call of `Store.lock`, from its arrival until it has released the lock or given up."""
 
-    def __init__(self, ttl_s: float) -> None:
+    def __init__(self, ttl_s: float, half_time_s: float = inf) -> None:
         self.ttl_s = ttl_s
+        self.half_time_s = half_time_s
+        """The loop time at which half of the call's `wait` has passed."""
         self.ticket = 0
         """The waiter's place in the queue, or 0 while it has none."""
         self.woken = asyncio.Event()
@@ -192,6 +197,22 @@ class LockQueue:
                 self._waiters[0].woken.set()
             elif self._publisher is None:
                 self._retire()
+
+    def pass_on_place(self, waiter: Waiter) -> None:
+        """Before `waiter` leaves because its time is up, give its place to a later waiter if the lock is overloaded.
+
+        Under overload, the waiters at the front give up faster than the clients can tell each other so, and the lock
+        would stay free (R209). The sign of that is a next waiter that has used half of its time too. The place then
+        goes to this client's oldest waiter that has not, or else to its newest.
+        """
+        waiters = self._waiters
+        now_s = self._context.loop.time()
+        if len(waiters) < 2 or waiters[0] is not waiter or not waiter.ticket or now_s < waiters[1].half_time_s:
+            return
+        heir = next((later for later in islice(waiters, 1, None) if now_s < later.half_time_s), waiters[-1])
+        waiters.remove(heir)
+        waiters.insert(1, heir)
+        heir.ticket = waiter.ticket
 
     async def until_left(self) -> None:
         """If this client has no more waiters, wait until the other clients can see that."""
@@ -310,7 +331,7 @@ class LockQueue:
                     races = 0
                     continue
             except EtagMismatch:
-                await _back_off(races)
+                await self._back_off_until_hand_over(races)
                 races += 1
                 continue
             except KvError as error:
@@ -325,13 +346,26 @@ class LockQueue:
         with suppress(KvError):  # the keys will expire instead
             await self._clean_up()
 
+    async def _back_off_until_hand_over(self, races: int) -> None:
+        """Back off, but not past a waiter's leaving, because the lock stays free until this task has published that."""
+        if races:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_pause_s(races)):
+                    while not self._blocks_successor():
+                        self._changed.clear()
+                        await self._changed.wait()
+
+    def _blocks_successor(self) -> bool:
+        """Return whether the presence key still shows a waiter that has left."""
+        return self._published_first <= self._latest_left < self._first_ticket()
+
     def _needs_ticket(self) -> bool:
         return bool(self._waiters) and not self._waiters[-1].ticket
 
     async def _write_presence(self) -> None:
         presence = _Presence(self._first_ticket(), self._served)
         now_s = self._context.loop.time()
-        if now_s < self._presence_due_s and not self._published_first <= self._latest_left < presence.first:
+        if now_s < self._presence_due_s and not self._blocks_successor():
             return  # no successor can proceed because of this write
         if now_s >= self._presence_expires_s:
             self._presence_expires_s = inf
@@ -414,7 +448,11 @@ async def _back_off(races: int) -> None:
     The first failure causes no pause, because it usually means only that the cached queue was stale.
     """
     if races:
-        await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S * 2 ** min(races, 6))
+        await asyncio.sleep(_pause_s(races))
+
+
+def _pause_s(races: int) -> float:
+    return runtime.fraction() * RACE_PAUSE_S * (1 << min(races, 6))
 
 
 def _parse_entries(item: Item | None) -> list[_Entry]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, TypeVar, cast
 
-from kvclient.errors import KvError, Outcome
+from kvclient.errors import KvError, Outcome, advise_without_id
 
 Key = TypeVar("Key")
 T = TypeVar("T")
@@ -32,6 +32,7 @@ def raise_batch_error(results: Mapping[str, object]) -> None:
     error.failed_keys = tuple(failed)
     named = ", ".join(f"{key!r:.80}" for key in error.failed_keys[:KEYS_NAMED_MAX])
     rest = f" and {len(failed) - KEYS_NAMED_MAX} more" if len(failed) > KEYS_NAMED_MAX else ""
+    advise_without_id(error, "repeat the call for the keys that failed")
     error.args = (f"{error}; {len(failed)} of {len(results)} keys failed: {named}{rest}", *error.args[1:])
     raise error
 

@@ -14,6 +14,7 @@ from typing import Generic, TypeVar
 
 from kvclient import runtime
 from kvclient.errors import (
+    RETRY_WITH_ID,
     AccessDenied,
     DeadlineExceeded,
     InvalidRequest,
@@ -170,7 +171,7 @@ class WriteAttempts(ABC, Generic[Request, State]):
 def unknown_outcome(context: ClientContext, cause: str, operation_id: str, *, retryable: bool = True) -> OutcomeUnknown:
     """Build the error of a write that may have been applied. `operation_id` is empty if it has none."""
     reason = f"the write may or may not be applied ({cause})"
-    remedy = "retry with its operation id" if operation_id else "read the key to check"
+    remedy = RETRY_WITH_ID if operation_id else "read the key to check"
     unknown = OutcomeUnknown(f"{reason}: {remedy}", operation_id, retryable=retryable)
     if operation_id:
         unknown.reason = reason

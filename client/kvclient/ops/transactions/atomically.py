@@ -5,8 +5,8 @@
   Versions are never reused (R58), so if no version has changed, the values were a consistent snapshot. Otherwise the
   function runs again with the new values. If the keys keep changing, they are read under locks on the nodes, which
   gives a snapshot that needs no second read.
-- After a conflict on a key, this client's transactions on that key take a local lock and run one at a time, in arrival
-  order. They reread all keys, because values become stale during the wait. The holder of the local lock can still
+- After a conflict on a key, this client's transactions on that key take turns (`KeyTurns`), and run one at a time.
+  They reread all keys, because values become stale during the wait. The transaction whose turn it is can still
   conflict with another client. It then backs off for a random time, which shrinks with each conflict.
 """
 
@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from types import FunctionType, ModuleType
@@ -34,6 +34,7 @@ from kvclient.ops.transactions.txn_lease import LeaseCondition
 from kvclient.ops.updates.update import RACE_PAUSE_S
 from kvclient.options import PutTtl
 from kvclient.recording import TransactionObserver
+from kvclient.state.key_turns import KeyTurns
 from kvclient.state.session import SessionVersions
 from kvclient.transaction import OPERATIONS_MAX, Delete, Operation, Put
 from kvclient.wire.client_messages import (
@@ -61,6 +62,11 @@ A function that keeps doing so would never commit.
 """
 OPTIMISTIC_PASSES: Final = 2
 """Number of conflicts after which a transaction locks its keys while it rereads them."""
+PAUSE_COMMITS: Final = 12
+"""The longest pause after a conflict with another client, in units of the time that the failed commit took.
+
+Commits that fail also occupy the key, and take longer the more clients compete. The pause grows with them.
+"""
 REFERENTS_MAX: Final = 1000
 """Maximum number of objects to visit when checking whether a returned iterator refers to its transaction."""
 enclosing: Final[ContextVar[tuple[TxnRetryLoop, ...]]] = ContextVar("enclosing transactions", default=())
@@ -162,7 +168,7 @@ class Transaction(Generic[V]):
 
         Args:
             name: The name of the other store, or a handle from `kv.store` of the same client. With a handle, the view
-                has its model or merge function, and its default `ttl`.
+                has its model or merge function, and its default `ttl`. With a name, it has only the client's defaults.
 
         Returns:
             A `Transaction` whose reads and writes are committed together with those of this one.
@@ -300,17 +306,15 @@ class TxnRetryLoop:
         self._self_conflicts = 0
         self._last_conflict: EtagMismatch | None = None
         self._took_s = 0.0
-        """Seconds that the last conflicting commit took.
+        """Seconds that this call's last commit took."""
+        self._busy_name = b""
+        """The store-qualified key on which this call last had a conflict or had to wait."""
+        self._turns: KeyTurns | None = None
+        """The turns of the contended key for which this call queues, or None.
 
-        If less time than this remains, no further commit is sent, because it would probably time out with an unknown
-        outcome.
+        A call has a turn of at most one key, so calls cannot deadlock.
         """
-        self._key_lock: asyncio.Lock | None = None
-        """The in-process lock with which this call queues for a contended key, or None.
-
-        A call holds at most one such lock, so calls cannot deadlock.
-        """
-        self._holds_key_lock = False
+        self._has_turn = False
 
     def begin(self) -> Transaction:
         """Start one try of the transaction, and return the handle to pass to the transaction function.
@@ -388,7 +392,7 @@ class TxnRetryLoop:
             return {} if await self._validate_reads() else None
         parts = [touched.sent for touched in self._run.values() if touched.is_sent]
         left_s = self._left_s()
-        if left_s <= self._took_s:
+        if left_s <= self._commit_needs_s():
             raise self._deadline_error() from self._last_conflict
         try:
             if self._lease is None:
@@ -401,16 +405,29 @@ class TxnRetryLoop:
                 raise  # another run would repeat the put of an absent key with `ttl="keep"`
             self._last_conflict = lost
             self._conflicts = self._conflicts + 1
-            self._took_s = left_s - self._left_s()
-            name = refused.name
-            if not await self._acquire_key_lock(self._context.locks.keys.setdefault(name, asyncio.Lock())):
-                await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / self._conflicts)
+            self._note_commit(left_s - self._left_s())
+            name = self._busy_name = refused.name
+            if not await self._take_turn(self._context.locks.keys.setdefault(name, KeyTurns())):
+                longest_s = max(RACE_PAUSE_S, PAUSE_COMMITS * self._took_s) / self._conflicts
+                await asyncio.sleep(runtime.fraction() * min(longest_s, self._left_s() / 2))
             return None
         except OutcomeUnknown as error:
             text = f"the transaction may or may not be applied ({error.__cause__ or error}): read its keys to check"
             raise OutcomeUnknown(text, retryable=False) from error
+        self._note_commit(left_s - self._left_s())
         note_writes(self._context, parts)
         return written
+
+    def _note_commit(self, took_s: float) -> None:
+        self._took_s = took_s
+        if self._turns is not None and self._has_turn:
+            self._turns.commit_s = took_s
+
+    def _commit_needs_s(self) -> float:
+        """Return the time that must be left for a commit. With less, it would probably end with an unknown outcome."""
+        if self._turns is None or not self._has_turn or not self._turns.commit_s:
+            return self._took_s
+        return self._turns.commit_needs_s(self._timeout_s)
 
     async def handle_error(self, error: Exception) -> None:
         """Re-raise the transaction function's exception if the function read a consistent snapshot.
@@ -461,36 +478,37 @@ class TxnRetryLoop:
         reread = self._reread.pop(name, None)
         if reread is not None:
             return reread
-        lock = self._context.locks.keys.get(name)
-        if lock is not None and lock.locked() and self._key_lock is None:
-            await self._acquire_key_lock(lock)
+        turns = self._context.locks.keys.get(name)
+        if turns is not None and turns.is_taken and self._turns is None and not self._is_nested:
+            self._busy_name = name
+            await self._take_turn(turns)
         return await self._fetch(name)
 
-    async def _acquire_key_lock(self, lock: asyncio.Lock) -> bool:
-        """Wait for the in-process lock of a contended key, at most until the deadline, and return True.
+    async def _take_turn(self, turns: KeyTurns) -> bool:
+        """Wait for this call's turn on a contended key, and return True. Raises DeadlineExceeded.
 
-        Return False without waiting if this transaction has already requested that lock, or if it is nested in another
-        transaction, which may hold the lock.
+        Return False without waiting if this transaction has already asked for that turn, or if it is nested in another
+        transaction, which may have the turn.
         """
-        if self._key_lock is lock or self._is_nested:
+        if self._turns is turns or self._is_nested:
             return False
         self.end()
-        self._key_lock = lock
-        with suppress(TimeoutError):
-            async with asyncio.timeout(max(0.0, self._left_s())):
-                await lock.acquire()
-            if self._key_lock is lock:
-                self._holds_key_lock = True
-            else:  # the call ended while this read was still waiting
-                lock.release()
+        self._turns = turns
+        if not await turns.take(self._began_s + self._timeout_s, self._timeout_s):
+            self._check_lease()
+            raise self._deadline_error() from self._last_conflict
+        if self._turns is turns:
+            self._has_turn = True
+        else:  # the call ended while this read was still waiting
+            turns.give_back()
         return True
 
     def end(self) -> None:
-        """Release the local key lock, if this call holds one."""
-        if self._key_lock is not None and self._holds_key_lock:
-            self._key_lock.release()
-        self._key_lock = None
-        self._holds_key_lock = False
+        """End this call's turn on a contended key, if it has one."""
+        if self._turns is not None and self._has_turn:
+            self._turns.give_back()
+        self._turns = None
+        self._has_turn = False
 
     def _fetch(self, name: bytes) -> Awaitable[bytes]:
         return self._get(name) if self._observer is None else self._observer.read(name, partial(self._get, name))
@@ -502,7 +520,7 @@ class TxnRetryLoop:
             body = (await read.get(self._context, message, self._began_s + self._timeout_s)).body
         except DeadlineExceeded as error:
             self._check_lease()  # a pause that has cost the lock has often used up the timeout too
-            if self._conflicts:
+            if self._conflicts or self._busy_name:
                 raise self._deadline_error() from error
             raise
         if body:
@@ -510,8 +528,18 @@ class TxnRetryLoop:
         return body
 
     def _deadline_error(self) -> DeadlineExceeded:
-        if self._conflicts:
-            text = f"the transaction conflicted with other writes {self._conflicts} times within {self._timeout_s:g} s"
+        spent = f"its timeout of {self._timeout_s:g} s"
+        if (left_s := self._left_s()) > 0:
+            spent = f"{self._timeout_s - left_s:.3g} s of {spent}, which leaves too little for a commit"
+        what = f"conflicted with other writes {self._conflicts} times" if self._conflicts else "waited for its turn"
+        if self._busy_name:
+            store, _, key = self._busy_name.decode().partition("\0")
+            text = (
+                f"the key {key!r:.80} in store {store!r} is busy, so the transaction was not applied; it {what}, and"
+                f" has spent {spent}: retry later, or increase the timeout"
+            )
+        elif self._conflicts:
+            text = f"the transaction {what}, and has spent {spent}"
         else:
             text = f"the transaction took more than {self._timeout_s:g} s: increase the timeout"
         return self._context.pool.stalls.explain(DeadlineExceeded(text))

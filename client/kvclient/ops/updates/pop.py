@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 
 from kvclient import runtime
-from kvclient.errors import DeadlineExceeded
+from kvclient.errors import DeadlineExceeded, KvError, advise_without_id
 from kvclient.item import Item
 from kvclient.ops.requests import results, strong_write
 from kvclient.ops.requests.context import ClientContext
@@ -34,7 +34,11 @@ async def take(
             late = DeadlineExceeded(f"{item.key!r:.80} could not be popped in time, after {races} conflicts: try again")
             raise context.pool.stalls.explain(late)
         change = Mutation(name, DELETE, CHECK_ETAG, item.etag, w=w)
-        reply, _ = await strong_write.mutate(context, change, left_s)
+        try:
+            reply, _ = await strong_write.mutate(context, change, left_s)
+        except KvError as error:
+            advise_without_id(error, "read the key to check")
+            raise
         if isinstance(reply, Applied):
             results.version_applied(seen, item.key, change, reply)
             return item

@@ -1,0 +1,110 @@
+"""A key that gets more calls than it can take keeps its rate, and refuses the excess (R209). Virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+
+import pytest
+
+import kvclient
+from kvclient.testing import Simulation, Simulator
+from kvnode.config import local
+
+pytestmark = pytest.mark.slow
+
+TIMEOUT_S = 2
+Call = Callable[[kvclient.Kv, int], Awaitable[object]]
+
+
+@dataclass
+class Load:
+    rate: float = 0.0
+    """Successful calls per second, from when the first waiters have run out of time until the last call starts."""
+    errors: list[tuple[kvclient.KvError, float]] = field(default_factory=list)
+    """Each error, with the seconds that its call took."""
+
+
+def offer(call: Call, per_s: int, clients: int, seconds: int = 8) -> Load:
+    """Start `per_s` calls a second, from each client in turn, on nodes that are 5 ms apart."""
+    load = Load()
+
+    async def scenario(sim: Simulation) -> None:
+        async def make(number: int) -> None:
+            await asyncio.sleep(number / per_s)
+            began_s = sim.now
+            try:
+                await call(kvs[number % clients], number)
+            except kvclient.KvError as error:
+                load.errors.append((error, sim.now - began_s))
+            else:
+                load.rate += (TIMEOUT_S <= sim.now - start_s < seconds) / (seconds - TIMEOUT_S)
+
+        sim.faults.slow(*sim.nodes, delay="5ms")
+        async with AsyncExitStack() as stack:
+            kvs = [await stack.enter_async_context(kvclient.connect(timeout=TIMEOUT_S)) for _ in range(clients)]
+            await kvs[0].put("stock", 10_000)
+            start_s = sim.now
+            await asyncio.gather(*map(make, range(per_s * seconds)))
+
+    Simulator(local(3))(scenario, seeds=1)
+    return load
+
+
+async def order(kv: kvclient.Kv, number: int) -> None:
+    async def place(tx: kvclient.Transaction) -> None:
+        if await tx.get(f"order/{number}") is None:
+            tx.put("stock", (await tx.get("stock")).value - 1)
+            tx.put(f"order/{number}", 1)
+
+    await kv.atomically(place)
+
+
+async def work_under_lock(kv: kvclient.Kv, _: int) -> None:
+    async with kv.lock("report", ttl=30, wait=TIMEOUT_S):
+        await asyncio.sleep(0.02)
+
+
+async def update_with_id(kv: kvclient.Kv, _: int) -> None:
+    await kv.update("stock", lambda left: left - 1, operation_id=kv.new_operation_id())
+
+
+def test_transactions_keep_their_rate_and_the_excess_is_refused_with_the_name_of_the_key() -> None:
+    best, load = offer(order, 12, clients=2), offer(order, 40, clients=2)
+    assert not best.errors
+    assert load.rate >= 0.8 * best.rate
+    assert {(error.outcome, "'stock'" in str(error)) for error, _ in load.errors} == {("not applied", True)}
+
+
+def test_a_lock_keeps_its_rate_although_its_oldest_waiters_give_up() -> None:
+    best, load = offer(work_under_lock, 12, clients=6), offer(work_under_lock, 45, clients=6)
+    assert not best.errors
+    assert load.rate >= 0.8 * best.rate
+    assert {type(error) for error, _ in load.errors} == {kvclient.LockNotAcquired}
+
+
+def test_updates_with_their_own_ids_keep_their_rate_and_the_excess_is_not_applied() -> None:
+    best, load = offer(update_with_id, 40, clients=2, seconds=4), offer(update_with_id, 100, clients=2, seconds=5)
+    assert load.rate >= 0.8 * best.rate
+    assert {(error.outcome, "'stock'" in str(error)) for error, _ in load.errors} == {("not applied", True)}
+
+
+def test_a_transaction_that_gives_up_early_says_how_much_of_its_timeout_it_has_spent() -> None:
+    async def burst(kv: kvclient.Kv, _: int) -> None:
+        await asyncio.gather(*(timed(kv, number) for number in range(60)))
+
+    async def timed(kv: kvclient.Kv, number: int) -> None:
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        try:
+            await order(kv, number)
+        except kvclient.DeadlineExceeded as error:
+            if (took_s := loop.time() - began_s) < TIMEOUT_S - 0.01:
+                early.append((f"has spent {took_s:.3g} s of its timeout of 2 s", str(error)))
+
+    early: list[tuple[str, str]] = []
+    offer(burst, 1, clients=1, seconds=1)
+    assert early
+    assert [text for expected, text in early if expected not in text] == []
