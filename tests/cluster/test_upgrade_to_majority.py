@@ -30,10 +30,10 @@ def released(install_release):
     return os.environ | {"PYTHONPATH": str(install_release(BEFORE))}
 
 
-def succeed(folder, *arguments, env=None, code=0):
+def succeed(folder, *arguments, env=None):
     command = [sys.executable, "-m", "kvnode", *arguments]
     done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=150, check=False)
-    assert done.returncode == code, done.stdout + done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout + done.stderr
 
 
@@ -88,9 +88,9 @@ def test_each_store_switches_or_keeps_its_number_through_an_upgrade_and_a_rollba
             assert version_timestamp_ms(kv.get("old-client", r=3).version) == 0, "it is not a strong write"
             kv.store("undeclared").put("k", 1)
         succeed(tmp_path, *APPLY)
+        succeed(tmp_path, *APPLY, env=released)  # it sends w = 1 for a file without `w`
         wait_for_w(address, numbers | {"default": "majority", "undeclared": "majority"})
         succeed(tmp_path, "backup", "backup.gz")
-        assert "too old to keep" in succeed(tmp_path, *APPLY, env=released, code=4)
 
         restart(NAMES, released)
         wait_for_w(address, numbers)

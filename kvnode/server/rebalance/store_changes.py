@@ -205,6 +205,8 @@ class StoreChanges:
         try:
             membership.check_planned_for(before, change.options >> m.CHANGE_IF_EPOCH_SHIFT)
             requested = self._parse(change.ring)
+            if isinstance(link := request.link, SocketLink) and link.greeting.get("version", 0) < MAJORITY_VERSION:
+                requested = self._keeping_majority(requested)
             wanted = self.without_postponed_majority(requested)
             stats["is_postponed"] = wanted != requested
             if is_declaring:  # a declaration only adds missing stores, so the existing ones keep their settings
@@ -213,7 +215,6 @@ class StoreChanges:
             # default store are incomplete, and cannot be compared.
             if DEFAULT_STORE in wanted:
                 changes = store_record.differences(self._view.store_tables, wanted)
-            _check_keeps_majority(request, changes)
             changes = yield from self.decide(rpc, wanted, is_forced=not is_declaring, is_dry=is_dry)
             for store, key, was, now in () if is_dry else changes:
                 self._audit.note("setting", cast(ClientLink, request.link), store=store, key=key, was=was, now=now)
@@ -228,6 +229,18 @@ class StoreChanges:
             ],
         }
         request.reply(m.Result(request.number, stats))
+
+    def _keeping_majority(self, tables: Tables) -> Tables:
+        """Return the `tables` of a command of release 0.12, which cannot express `w = "majority"` (R257).
+
+        Such a command sends 1 for a file without `w`, and the size of the majority for settings that it has read.
+        """
+        kept = dict(tables)
+        for name, table in tables.items():
+            store = self._view.stores.get(name, self._view.stores[DEFAULT_STORE])
+            if store.w == MAJORITY and table["w"] in (1, store.write_copies):
+                kept[name] = {**table, "w": MAJORITY}
+        return kept
 
     def _parse(self, packed: bytes) -> Tables:
         try:
@@ -409,16 +422,6 @@ class StoreChanges:
             self._abandoned_s = now_s + FENCE_ABANDONED_S  # the time of the next try, in case this one fails
             rpc = self._rpcs.begin()
             rpc.run(self._lift(rpc, epoch))
-
-
-def _check_keeps_majority(request: Request, changes: list[Change]) -> None:
-    """Reject a command of release 0.12 that would replace `w = "majority"`, which it cannot express (R257)."""
-    link = request.link
-    is_outdated = isinstance(link, SocketLink) and link.greeting.get("version", 0) < MAJORITY_VERSION
-    if is_outdated and (store := next((each.store for each in changes if each.was == MAJORITY), None)):
-        raise ChangeRejected(
-            f'store "{store}" has w = "majority", which this command is too old to keep; upgrade kvnode on this machine'
-        )
 
 
 def _overridden(changes: list[Change], wanted: Tables, reports: Reports, *, is_forced: bool) -> list[Change]:
