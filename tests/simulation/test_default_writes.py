@@ -155,6 +155,18 @@ def test_an_unknown_outcome_for_lack_of_a_majority_names_w_1_too():
     simulate(scenario)
 
 
+def test_a_write_to_all_replicas_is_not_applied_while_one_is_suspected():
+    async def scenario(sim, one, two):
+        sim.faults.pause("n3")
+        await asyncio.sleep(5.5)
+        await one.put("k", "old")  # its cached promise would let the next put skip the prepare, and stay in doubt
+        with pytest.raises(kvclient.KvError) as failure:
+            await one.put("k", "new", w=3)
+        assert failure.value.outcome == "not applied"
+
+    simulate(scenario)
+
+
 def test_the_error_of_a_call_that_is_strong_anyway_does_not_name_w_1():
     async def scenario(sim, one, two):
         sim.faults.kill("n2", "n3")

@@ -651,7 +651,7 @@ class Strong(QueueOwner):
         placement = queue.placement
         cached = self._promises.take(queue.key)
         # If a silent quorum misses an Accept, the write stays in doubt. After a prepare, it fails as not applied (R19).
-        if cached is not None and self._peers.lossy and not placement.voters.can_complete_round(self._peers.responsive):
+        if cached is not None and self._peers.lossy and not self._has_responsive_quorum(queue):
             mark("cached-promise-lacks-quorum")
             queue.seen = max(queue.seen, cached.ballot)
             cached = None
@@ -667,6 +667,9 @@ class Strong(QueueOwner):
             if round_.begin_cached(cached, local, now_ms) is _PROPOSE:
                 return round_
         return Round(ballot, next_ballot, queue.batch, placement.voters)
+
+    def _has_responsive_quorum(self, queue: KeyQueue) -> bool:
+        return queue.placement.voters.can_complete_round(self._peers.responsive, queue.batch[0].min_replies)
 
     def _propose(self, queue: KeyQueue, round_: Round) -> None:
         """Begin the accept phase, piggybacking the commit notification of the previous round (R12, R212)."""
