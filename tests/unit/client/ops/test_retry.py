@@ -160,9 +160,9 @@ async def test_a_no_quorum_error_says_not_applied_only_for_a_definitely_rejected
 ) -> None:
     text = "no quorum; the write was not applied"
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable", text=text))
-    for consistency in ("strong", "eventual"):
+    for options in ({"consistency": "strong"}, {"w": 1}):
         with pytest.raises(kvclient.QuorumUnreachable, match=f"^{text}$"):
-            await kv.put("k", 1, consistency=consistency)
+            await kv.put("k", 1, **options)
     with pytest.raises(kvclient.OutcomeUnknown) as unknown:
         await kv.put("k", 1, operation_id=OLD)
     assert "not applied" not in str(unknown.value)
