@@ -137,13 +137,18 @@ class _Places:
         self._paths: dict[Path, Path] = {}
         self._new_names: set[str] = set()
         """The names of the fields of all objects that are new in the function's value."""
+        self._extended: set[Path] = set()
+        """The paths in `known` of the lists in which the function has changed or added an object or a list."""
         self._match(known, made, (), ())
 
     def has_place(self, field: _Field) -> bool:
         """Return whether the function has neither set `field` nor removed its object. Raises CannotCarry."""
         if (path := self._paths.get(field.known_at)) is not None:
             return field.name not in _at(self._made, path)
-        if not self._new_names.isdisjoint(_at(self._known, field.known_at)):
+        # A model that omits default values can write a changed element with none of its former names.
+        at = field.known_at
+        may_be_changed = any(at[:end] in self._extended for end in range(len(at)))
+        if may_be_changed or not self._new_names.isdisjoint(_at(self._known, at)):
             raise CannotCarry((*field.stored_at, field.name))
         return False
 
@@ -167,6 +172,8 @@ class _Places:
             origins = _origins(known if isinstance(known, list) else [], made)
             for at, element in enumerate(made):
                 origin = origins.get(at)
+                if origin is None and isinstance(known, list) and isinstance(element, dict | list):
+                    self._extended.add(known_at)
                 self._match(
                     None if origin is None else known[origin], element, (*known_at, origin or 0), (*made_at, at)
                 )

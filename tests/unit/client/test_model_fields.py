@@ -108,6 +108,13 @@ def test_a_field_that_is_reset_to_an_omitted_default_does_not_return() -> None:
     assert changed(Sparse, {"visits": 0, "new": 1}, lambda _: Sparse(5)) == {"visits": 5, "new": 1}
 
 
+@pytest.mark.parametrize("before", [{}, {"count": 2}])
+def test_a_changed_element_that_omits_its_defaults_does_not_pass_for_a_removed_one(before: Any) -> None:
+    sparse = msgspec.defstruct("Sparse", [("count", int, 1), ("is_gift", bool, False)], omit_defaults=True)
+    with pytest.raises(kvclient.InvalidRequest, match=r"could lose the stored value\[0\]\['note'\]"):
+        changed(list[sparse], [before | {"note": "green"}], lambda _: [sparse(is_gift=True)])
+
+
 def test_a_random_default_does_not_make_a_field_look_known() -> None:
     kind = msgspec.defstruct("Random", [("id", str, msgspec.field(default_factory=lambda: uuid4().hex))])
     assert changed(kind, {"new": 1}, lambda value: value)["new"] == 1
