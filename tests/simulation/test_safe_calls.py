@@ -30,21 +30,44 @@ def run(scenario: Callable[[Any, Simulation], Awaitable[None]]) -> None:
     simulator(connected, seeds=1)
 
 
-@pytest.mark.parametrize("how", ["default", "strong", "with an id"])
+@pytest.mark.parametrize("how", ["default", "w=1", "strong", "with an id"])
 @pytest.mark.parametrize("name", VALUES)
 def test_update_keeps_the_expiry(name: str, how: str) -> None:
     async def scenario(kv: Any, sim: Simulation) -> None:
-        store = kv.store(name, consistency="strong" if how == "strong" else None)
+        store = kv.store(name, consistency="strong" if how == "strong" else None, w=1 if how == "w=1" else None)
         expiry = (await store.put("k", VALUES[name], ttl=60)).expires_at
         await asyncio.sleep(2)
         for _ in range(2):  # the second may start from the result of the first, without a read
             operation_id = kv.new_operation_id() if how == "with an id" else None
             made = await store.update("k", lambda old: old * 2, operation_id=operation_id)
         stored = await store.get("k", consistency="strong")
-        is_merged = (name, how) == ("siblings", "default")  # the node counts the rest of the TTL from its arrival
+        is_merged = (name, how) == ("siblings", "w=1")  # the node counts the rest of the TTL from its arrival
         assert made.expires_at == stored.expires_at is not None
         assert abs(stored.expires_at - expiry) <= timedelta(milliseconds=20 if is_merged else 0)
         assert (await store.update("new", lambda _: VALUES[name])).expires_at is None
+
+    run(scenario)
+
+
+def test_an_update_of_siblings_does_not_give_its_old_expiry_to_a_later_put(monkeypatch: pytest.MonkeyPatch) -> None:
+    get = kvclient.MergingStore.get
+
+    async def get_before_a_put(store: Any, key: str, **options: Any) -> Any:
+        item = await get(store, key, **options)
+        await asyncio.sleep(2)
+        await store.put(key, ["milk"])
+        return item
+
+    async def scenario(kv: Any, sim: Simulation) -> None:
+        carts = kv.store("siblings")
+        await carts.put("k", ["tea"], ttl=1)
+        with monkeypatch.context() as patch:
+            patch.setattr(kvclient.MergingStore, "get", get_before_a_put)
+            await carts.update("k", lambda cart: [*cart, "jam"])
+        await asyncio.sleep(1)
+        item = await carts.get("k", consistency="strong")
+        assert item is not None
+        assert (item.siblings, item.expires_at) == ([["milk", "jam"]], None)
 
     run(scenario)
 
