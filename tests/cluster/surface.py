@@ -46,6 +46,7 @@ BACKENDS = (
     "kvclient.integrations.cachelib.KvnodeCache",
     "kvclient.integrations.celery.KvnodeBackend",
     "kvclient.integrations.django.KvnodeCache",
+    "kvclient.integrations.django_sessions",
     "kvclient.integrations.flask_caching.cache",
     "kvclient.integrations.key_value.KvnodeStore",
     "kvclient.integrations.langgraph.KvnodeSaver",

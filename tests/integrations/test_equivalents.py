@@ -135,7 +135,6 @@ COMMANDS: dict[str, list[tuple[str, Callable[[Any], object] | None]]] = {
     "GET k": [("GET k", text)],
     "EXISTS k": [("EXISTS k", int), ("DBSIZE", int)],
     "SET k v": [("SET k 7", bool), ("SET k 7 EX 60", bool)],
-    "SET k v KEEPTTL": [("SET k 7 KEEPTTL", bool)],
     "DEL k": [("DEL k", None), ("DEL k b", None)],
     "GETDEL k": [("GETDEL k", text)],
     "FLUSHDB": [("FLUSHDB", None)],
@@ -153,6 +152,16 @@ def test_a_call_has_the_effect_and_the_reply_of_its_command(both: Both, row: str
         result = both.run(index)
         assert to_reply is None or to_reply(result) == reply
         both.assert_same()
+
+
+@rows("SET k v KEEPTTL")
+def test_a_put_keeps_the_expiry_as_keepttl_does_but_creates_no_key(both: Both) -> None:
+    both.redis.set("k", 7, keepttl=True, xx=True)
+    if both.exists:
+        both.run()
+    else:
+        with pytest.raises(EtagMismatch):
+            both.run()
 
 
 @rows("MGET")
@@ -254,9 +263,9 @@ def test_a_set_of_strings_keeps_its_first_expiry(both: Both, row: str) -> None:
 
 
 @rows("WATCH")
-def test_the_writes_of_a_function_replace_the_ttl_as_set_does(both: Both) -> None:
+def test_an_update_keeps_the_ttl_and_a_transactions_put_replaces_it(both: Both) -> None:
     script = "redis.call('SET', KEYS[1], 2 * (redis.call('GET', KEYS[1]) or 1))"
-    both.redis.eval(script, 1, "k")
+    both.redis.eval(script.removesuffix(")") + ", 'KEEPTTL')", 1, "k")
     both.run(0)("k", lambda old: 2 * old, default=1)
     both.assert_same()
     both.fill()
