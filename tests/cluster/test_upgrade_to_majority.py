@@ -88,7 +88,7 @@ def test_each_store_switches_or_keeps_its_number_through_an_upgrade_and_a_rollba
             assert version_timestamp_ms(kv.get("old-client", r=3).version) == 0, "it is not a strong write"
             kv.store("undeclared").put("k", 1)
         succeed(tmp_path, *APPLY)
-        succeed(tmp_path, *APPLY, env=released)  # it sends w = 1 for a file without `w`
+        succeed(tmp_path, *APPLY, "--unchanged-ok", env=released)  # it sends w = 1 for a file without `w`
         wait_for_w(address, numbers | {"default": "majority", "undeclared": "majority"})
         succeed(tmp_path, "backup", "backup.gz")
 
