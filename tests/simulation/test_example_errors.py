@@ -27,7 +27,6 @@ def test_an_example_handles_each_fault_of_its_calls(command, result, monkeypatch
     main = runpy.run_path(str(ROOT / "docs/examples" / command.split()[0]))["main"]
 
     async def scenario(sim):
-        monkeypatch.setenv("KVNODE_URL", f"kvnode://{sim.address}")
         async with sim.chaos(kinds=["calls"]):
             for _ in range(RUNS):
                 await main()
