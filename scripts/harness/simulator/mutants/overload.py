@@ -8,6 +8,7 @@ from __future__ import annotations
 from kvclient.ops.requests import strong_write
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.strong_write import StrongAttempts
+from kvnode.core.health import NodeHealth
 from kvnode.core.purge_pace import PurgePace
 from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.rpc import EXPIRED, NoReply, Waiting
@@ -65,6 +66,7 @@ def late_step_is_sent_again(patch: Patcher) -> None:
 
 def timeouts_ignore_round_trips(patch: Patcher) -> None:
     patch.setattr(Peers, "round_trip_s", lambda peers, index: 0.0)
+    patch.setattr(NodeHealth, "on_quorum_trip", lambda *arguments: None)
 
 
 def recovery_repeats_own_work(patch: Patcher) -> None:
