@@ -37,7 +37,7 @@ def as_one_order(operations: Sequence[Operation], arrivals: list[Arrival], repli
     nodes = {request.target for requests in writes for request in requests}
     if len(nodes) != 1 or not all(writes) or (node := nodes.pop()) not in replicas:
         return []  # a put was hedged or forwarded, or two had different coordinators
-    stored_ns = min(requests[-1].at_ns for requests in writes)
+    stored_ns = min(map(_stored_ns, puts, writes))
     if any(each.kind in _PROPOSALS and each.target == node and each.at_ns >= stored_ns for each in arrivals):
         return []  # another node's strong write was still on its way
 
@@ -50,6 +50,12 @@ def as_one_order(operations: Sequence[Operation], arrivals: list[Arrival], repli
         replace(each, mode="strong", copies=None, client="") if each in puts else each
         for each in filter(is_ordered, operations)
     ]
+
+
+def _stored_ns(put: Operation, requests: list[Arrival]) -> int:
+    """Return when a put's last request arrived. One that came after the reply may belong to the client's next call."""
+    in_time = [each for each in requests if each.at_ns <= returned_ns(put)]
+    return (in_time or requests)[-1].at_ns
 
 
 def _requests(operation: Operation, arrivals: list[Arrival]) -> list[Arrival]:
