@@ -50,7 +50,8 @@ from kvclient.state.read_cache import BYTES_MAX
 from kvclient.store import Store as AsyncStore
 from kvclient.store.base import NOT_PICKLED
 from kvclient.store.computed import Computation
-from kvclient.sync_runner import Shared, Thread
+from kvclient.sync_runner.shared import Shared
+from kvclient.sync_runner.thread import Thread
 from kvclient.transaction import Operations
 
 P = ParamSpec("P")

@@ -25,10 +25,12 @@ from support.scripted_cluster import DROP, HOLD, Node, make_cluster, served, set
 
 import kvclient
 import kvclient.sync
-from kvclient import runtime, sync_runner
+from kvclient import runtime
 from kvclient.net.connections import direct, direct_connection
 from kvclient.net.routing import router
 from kvclient.ops.requests import retry, strong_write
+from kvclient.sync_runner import event_loop
+from kvclient.sync_runner.thread import Thread
 from kvclient.wire.write_flags import is_convertible
 from kvnode.core.model.version import version_successor
 from kvnode.server import messages as m
@@ -136,7 +138,7 @@ class Run:
         self.direct_requests = 0
         self._hangs_at_s = time.monotonic() + HANG_S
         self._now_s = 1000.0
-        self._thread: sync_runner.Thread
+        self._thread: Thread
         self._crash: asyncio.Task[None]
         self._faults: deque[Fault] = deque()
         self._requests: dict[str, list[Any]] = defaultdict(list)
@@ -149,7 +151,7 @@ class Run:
         with pytest.MonkeyPatch.context() as patch:
             self._control_time_and_chance(patch)
             if not is_direct:
-                patch.setattr(sync_runner.Thread, "run_here", sync_runner.Thread.run)
+                patch.setattr(Thread, "run_here", Thread.run)
             with kvclient.sync.connect([node.address for node in self.cluster.nodes]) as kv:
                 set_hedging(kv, is_allowed=False)
                 self._thread = kv._shared.here()
@@ -169,7 +171,7 @@ class Run:
     def _control_time_and_chance(self, patch: pytest.MonkeyPatch) -> None:
         for module in (runtime, direct, direct_connection):
             patch.setattr(module, "monotonic_s", lambda: self._now_s + max(0.0, time.monotonic() - self._hangs_at_s))
-        patch.setattr(sync_runner, "_new_loop", new_loop)
+        patch.setattr(event_loop, "new_loop", new_loop)
         patch.setattr(direct, "WAIT_S_MAX", DELAY_S / 2)
         # A direct request counts as load for a moment after its timeout, so a session read could choose another node.
         patch.setattr(router, "_load", lambda link: 0)

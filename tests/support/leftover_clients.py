@@ -19,7 +19,7 @@ def close_all() -> None:
     _common._connect.cache_clear()
     _watches._client.cache_clear()  # these async clients close when they are collected
     for thread in threading.enumerate():
-        serve = getattr(thread, "_target", None)  # a method of `sync_runner.Thread`, unless the thread is ending
+        serve = getattr(thread, "_target", None)  # a method of the client's `Thread`, unless the thread is ending
         if thread.name == "kvclient" and serve is not None:
             serve.__self__.stop()
 

@@ -1,104 +1,49 @@
-"""Runs the async client for `kvclient.sync` on an event loop in a background thread, one per process.
+"""The background thread of a sync client, and how a call reaches its event loop.
 
 - The coroutine of a single-key call starts on the calling thread, which does its own socket I/O. It moves to the loop
   only if it has to wait for something other than a prompt reply (decision 0012).
 - Timeouts are enforced on the loop, so the caller keeps waiting as long as the loop is responsive. It gives up only if
   the loop stays blocked or stopped for `HELD_S` seconds after the call's timeout.
-- After `os.fork`, the child has the parent's client but not its thread. On its first call, the child therefore starts
-  its own thread and connects to any node that the parent knew. It leaves the inherited sockets, operation ids and epoll
-  or kqueue descriptor untouched, because the parent still uses them.
-- Closing a client fails the calls in flight. An unreferenced client closes itself, and no client keeps the process
-  alive. At the exit, the locks that the main thread still holds are released (R228).
+- Closing a client fails the calls in flight. No client keeps the process alive. At the exit, the locks that the main
+  thread still holds are released (R228).
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-import copy
 import os
 import sys
 import threading
-import weakref
 from _thread import RLock
-from collections.abc import Callable, Coroutine, Generator, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
-from math import inf
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, TypeVar
 
 from kvclient import runtime, tasks
 from kvclient.client import Connecting, Kv
-from kvclient.errors import ConfigError, DeadlineExceeded, InvalidRequest, KvError, NotConnected, OutcomeUnknown
-from kvclient.first_connection import CLOSED, FirstConnection, limit_s, wait_for_first_connection
+from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError, NotConnected, OutcomeUnknown
+from kvclient.first_connection import CLOSED, FirstConnection, limit_s
 from kvclient.net.addressing import threads
 from kvclient.net.routing.outage import Outage
 from kvclient.shutdown.process_exit import parked_at_exit
+from kvclient.sync_runner import event_loop
+from kvclient.sync_runner.job import CLOSED_DURING_CALL, Job
 
 DEFAULT_WAIT_S: Final = 5.0
 HELD_S: Final = 1.0
 CLOSE_S: Final = 5.0
 _HELD: Final = "the client's background thread is not responding: a function passed to update() must not block"
 _JOIN_PAUSE_S: Final = 0.005
-_CLOSED_DURING_CALL: Final = "the client was closed during the call, which may or may not be applied"
 
 T = TypeVar("T")
-
-
-class _Job(Generic[T]):
-    """A coroutine that a caller has passed to the loop, and its outcome."""
-
-    def __init__(
-        self, work: Coroutine[Any, Any, T], context: contextvars.Context | None, ended: threads.Signal
-    ) -> None:
-        self._work = work
-        self._context = context
-        self.ended = ended
-        self._task: asyncio.Task[None] | None = None
-        self._result: T
-        self._error: BaseException | None = None
-        self._has_outcome = False
-
-    def __await__(self) -> Generator[Any, None, T]:
-        return self._work.__await__()  # unlike `await work`, this also continues a coroutine that has started
-
-    def start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._run(), context=self._context)
-        self._task.add_done_callback(self._end)
-
-    def cancel(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-
-    def result(self) -> T:
-        """Return the coroutine's result or raise its exception, once `ended` is set."""
-        if not self._has_outcome:
-            raise OutcomeUnknown(_CLOSED_DURING_CALL)
-        if self._error is None:
-            return self._result
-        try:
-            raise self._error
-        finally:
-            self._error = None  # its traceback refers to this job
-
-    async def _run(self) -> None:
-        try:
-            self._result = await self
-        except asyncio.CancelledError:
-            raise
-        except BaseException as error:  # including SystemExit, which would otherwise stop the loop
-            self._error = error
-        self._has_outcome = True
-
-    def _end(self, _: object) -> None:
-        self._work.close()  # in case the task was cancelled before it ran
-        self.ended.set()
 
 
 class Thread:
     """A background thread with an event loop and an async client, which connects on demand."""
 
     def __init__(self, connecting: Connecting) -> None:
-        _check_threads()
+        event_loop.check_threads()
         self.process = os.getpid()
         self._key_timeout_s = min(limit_s(connecting._options.timeout), DEFAULT_WAIT_S)
         """The default timeout of a call on one key."""
@@ -147,7 +92,7 @@ class Thread:
             job = self._submit(work, context)
         except NotConnected as error:
             if has_effect:
-                raise OutcomeUnknown(_CLOSED_DURING_CALL) from error
+                raise OutcomeUnknown(CLOSED_DURING_CALL) from error
             raise
         return self._wait(job, timeout or self._key_timeout_s, has_effect=has_effect)
 
@@ -263,10 +208,10 @@ class Thread:
         if errors:
             raise NotConnected(f"cannot start the client's background thread: {errors[0]}") from errors[0]
 
-    def _submit(self, work: Coroutine[Any, Any, T], context: contextvars.Context | None) -> _Job[T]:
+    def _submit(self, work: Coroutine[Any, Any, T], context: contextvars.Context | None) -> Job[T]:
         try:
             self._check_caller()
-            job = _Job(work, context, threads.Signal(self._new_lock))
+            job = Job(work, context, threads.Signal(self._new_lock))
             with self._lock:
                 if self._is_stopped:
                     raise NotConnected(CLOSED)
@@ -287,7 +232,7 @@ class Thread:
         if sys.is_finalizing():
             raise NotConnected("the interpreter is shutting down and the client's thread has stopped: call it earlier")
 
-    def _wait(self, job: _Job[T], timeout: object, *, has_effect: bool) -> T:
+    def _wait(self, job: Job[T], timeout: object, *, has_effect: bool) -> T:
         wait_s = timeout if isinstance(timeout, int | float) and 0 < timeout < threading.TIMEOUT_MAX else DEFAULT_WAIT_S
         try:
             while not job.ended.wait(wait_s) and not self._has_ended:
@@ -317,7 +262,8 @@ class Thread:
 
     def _serve(self, started: threads.Signal, errors: list[Exception]) -> None:
         try:
-            self._loop = _new_loop()  # here, because gevent ties a loop's sockets to the thread that creates them
+            # It is created here, because gevent ties a loop's sockets to the thread that creates them.
+            self._loop = event_loop.new_loop()
             self._loop_thread = self._current_thread()
         except (OSError, RuntimeError) as error:  # too many open files, or the interpreter is shutting down
             errors.append(error)
@@ -333,112 +279,9 @@ class Thread:
                 self._loop_thread, self._has_ended = 0, True  # the system may give the id to another thread
 
 
-class Shared:
-    """State shared by a sync client and its stores: one background thread per process, started on demand."""
-
-    def __init__(self, connecting: Connecting) -> None:
-        self._connecting = connecting
-        self._threads: dict[int, Thread] = {}
-        """The background thread of each process, by process id.
-
-        A forked child keeps its parent's entry, so that garbage collection never closes the parent's resources.
-        """
-        self._locks: dict[int, threading.Lock] = {}
-        """One lock per process id. A forked child cannot use its parent's, which may have been held at the fork."""
-        self._is_closed = False
-
-    def open(self) -> None:
-        """Connect now, for up to `connect_timeout`. If that fails, close the client and raise the reason."""
-        try:
-            thread = self._begin(os.getpid())
-            thread.run(thread.connection.open())
-        except BaseException:
-            self.close()
-            raise
-
-    def here(self, timeout_s: float = inf) -> Thread:
-        """Return this process's background thread, once it has connected. Raises NotConnected after `timeout_s`."""
-        process = os.getpid()
-        thread = self._threads.get(process) or self._begin(process)
-        if thread.connection.client is None:
-            thread.run(thread.connection.get(timeout_s))
-        return thread
-
-    def wait_for_cluster(self) -> None:
-        """Return once this process has connected, however long that takes. Raises NotConnected after `close`."""
-        thread = self._threads.get(os.getpid()) or self._begin(os.getpid())
-        thread.run(wait_for_first_connection(lambda: thread.connection.get(inf)))
-
-    def connected(self) -> Thread | None:
-        """Return this process's thread if it has connected, without waiting."""
-        thread = self._threads.get(os.getpid())
-        return None if thread is None or thread.connection.client is None else thread
-
-    def _begin(self, process: int) -> Thread:
-        """Return the background thread of the process with the id `process`, and start it first if necessary.
-
-        This does not wait for the connection, so concurrent callers do not block each other.
-        """
-        with self._locks.setdefault(process, threading.Lock()):
-            if process not in self._threads:
-                if self._is_closed:
-                    raise NotConnected(CLOSED)
-                self._threads[process] = Thread(self._connecting_here())
-                weakref.finalize(self, self._threads[process].leave).atexit = False
-        if self._is_closed:  # `close` may have run before the thread was registered
-            self._threads[process].leave()
-        return self._threads[process]
-
-    def _connecting_here(self) -> Connecting:
-        """Return the connection settings for this process.
-
-        In a forked child, the seed addresses also include the nodes that the parent knew.
-        """
-        connected = [thread for thread in self._threads.values() if thread.connection.client is not None]
-        if not connected:
-            return self._connecting
-        table = connected[-1].kv._pool.table
-        seeds = self._connecting._seeds
-        connecting = copy.copy(self._connecting)
-        addresses = tuple(dict.fromkeys((*table.addresses, *seeds.addresses)))
-        connecting._seeds = seeds._replace(addresses=addresses, cluster=table.cluster)
-        return connecting
-
-    def close(self) -> None:
-        """Close the client in this process."""
-        self._is_closed = True
-        thread = self._threads.get(os.getpid())
-        if thread is not None:
-            thread.stop()
-
-
 async def _enter(block: AbstractAsyncContextManager[T]) -> T:
     return await block.__aenter__()
 
 
 async def _leave(block: AbstractAsyncContextManager[Any]) -> None:
     await block.__aexit__(None, None, None)
-
-
-def _check_threads() -> None:
-    """Raise ConfigError if eventlet has patched threads or select, because the event loop needs a real thread."""
-    eventlet = sys.modules.get("eventlet.patcher")
-    if eventlet and any(map(eventlet.is_monkey_patched, ("thread", "select"))):
-        raise ConfigError(
-            "kvclient.sync needs real threads, but eventlet has patched them: patch with thread=False and "
-            "select=False (calls then block the other greenlets), or use gevent"
-        )
-
-
-def _new_loop() -> asyncio.AbstractEventLoop:
-    """Return a new event loop on the clock `runtime.monotonic_s`. It uses uvloop if that is installed."""
-    loop: asyncio.AbstractEventLoop
-    try:
-        import uvloop  # faster, but optional
-    except (ImportError, RuntimeError):  # it registers an exit hook, which fails once the main thread has returned
-        loop = asyncio.new_event_loop()
-    else:
-        loop = uvloop.new_event_loop()
-    # uvloop's own clock does not advance while the loop waits, and asyncio's while the program has frozen its time.
-    loop.time = runtime.monotonic_s  # type: ignore[method-assign]
-    return loop
