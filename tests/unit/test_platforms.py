@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import resource
+import subprocess
 import sys
 import time
 import tomllib
@@ -92,3 +93,12 @@ def test_kvnode_does_not_need_uvloop_on_windows(file: str) -> None:
     marker = Requirement(line).marker
     assert marker is not None
     assert [marker.evaluate({"sys_platform": name}) for name in ("linux", "darwin", "win32")] == [True, True, False]
+
+
+@pytest.mark.slow
+def test_git_for_windows_keeps_the_line_endings_of_scripts(tmp_path: Path) -> None:
+    (tmp_path / ".gitattributes").write_bytes((Path(__file__).parents[2] / ".gitattributes").read_bytes())
+    (tmp_path / "demo").write_bytes(script := b"#!/usr/bin/env bash\n")
+    for step in (["init", "-q"], ["add", "."], ["checkout-index", "--prefix=clone/", "demo"]):
+        subprocess.run(["git", "-c", "core.autocrlf=true", *step], cwd=tmp_path, check=True, capture_output=True)
+    assert (tmp_path / "clone/demo").read_bytes() == script
