@@ -131,16 +131,18 @@ def _quick_ticks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_a_request_within_the_limits_is_served() -> None:
     async with served() as server:
-        status, _, body = await server.send(b"POST /a HTTP/1.1\r\ncontent-length: 2\r\nconnection: close\r\n\r\nhi")
+        status, _, body = await server.send(
+            b"POST /a HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\nconnection: close\r\n\r\nhi"
+        )
         assert (status, body, server.app.calls) == (200, b"hi", 1)
 
 
 @pytest.mark.parametrize(
     "head",
     [
-        b"GET / HTTP/1.1\r\nx: " + b"y" * 2000 + b"\r\n\r\n",
-        b"GET /" + b"a" * 2000 + b" HTTP/1.1\r\n\r\n",
-        b"GET / HTTP/1.1\r\n" + b"x: 1\r\n" * 300 + b"\r\n",
+        b"GET / HTTP/1.1\r\nhost: x\r\nx: " + b"y" * 2000 + b"\r\n\r\n",
+        b"GET /" + b"a" * 2000 + b" HTTP/1.1\r\nhost: x\r\n\r\n",
+        b"GET / HTTP/1.1\r\nhost: x\r\n" + b"x: 1\r\n" * 300 + b"\r\n",
     ],
 )
 async def test_oversized_headers_are_rejected(head: bytes) -> None:
@@ -156,7 +158,7 @@ async def test_endless_headers_are_rejected_without_being_buffered() -> None:
         _, writer = await server.connect()
         while not server.limiter.connections:
             await asyncio.sleep(0)
-        writer.write(b"GET / HTTP/1.1\r\nx: ")
+        writer.write(b"GET / HTTP/1.1\r\nhost: x\r\nx: ")
         sent = 0
         while server.limiter.connections:
             writer.write(b"y" * 100)
@@ -173,7 +175,7 @@ async def test_a_connection_that_sends_nothing_is_rejected_by_the_timer() -> Non
         assert not server.limiter.connections
 
 
-@pytest.mark.parametrize("part", [b"GET / HT", b"GET / HTTP/1.1\r\nx: y\r\n"])
+@pytest.mark.parametrize("part", [b"GET / HT", b"GET / HTTP/1.1\r\nhost: x\r\nx: y\r\n"])
 async def test_a_request_that_does_not_arrive_in_time_is_rejected(part: bytes) -> None:
     async with served(request_timeout_s=HOUR_S) as server:
         reader = await server.send_and_wait(part, 2 * HOUR_S)
@@ -183,7 +185,7 @@ async def test_a_request_that_does_not_arrive_in_time_is_rejected(part: bytes) -
 
 async def test_a_body_that_does_not_arrive_in_time_ends_the_connection() -> None:
     async with served(request_timeout_s=HOUR_S) as server:
-        reader = await server.send_and_wait(b"POST / HTTP/1.1\r\ncontent-length: 5\r\n\r\nhi", 2 * HOUR_S)
+        reader = await server.send_and_wait(b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: 5\r\n\r\nhi", 2 * HOUR_S)
         status, headers, _ = parse_response(await reader.read())
         assert (status, headers["x-outcome"]) == (408, "not-applied")  # The application waits for the whole body.
 
@@ -192,7 +194,7 @@ async def test_a_client_that_does_not_read_its_response_is_disconnected() -> Non
     async with served(request_timeout_s=HOUR_S) as server:
         reader, writer = await server.connect()
         reader._transport.pause_reading()  # type: ignore[attr-defined]
-        writer.write(b"GET /100000000 HTTP/1.1\r\n\r\n")
+        writer.write(b"GET /100000000 HTTP/1.1\r\nhost: x\r\n\r\n")
         while not server.app.calls:
             await asyncio.sleep(0.01)
         while server.limiter.connections:
@@ -203,7 +205,7 @@ async def test_a_client_that_does_not_read_its_response_is_disconnected() -> Non
 async def test_a_slow_application_does_not_trigger_the_client_timeout() -> None:
     async with served(request_timeout_s=HOUR_S) as server:
         server.app.hold = asyncio.Event()
-        reader = await server.send_and_wait(b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n", 2 * HOUR_S)
+        reader = await server.send_and_wait(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n", 2 * HOUR_S)
         server.app.hold.set()
         assert parse_response(await reader.read())[0] == 200
 
@@ -212,7 +214,7 @@ async def test_a_connection_beyond_the_limit_gets_503() -> None:
     async with served(connections_max=2) as server:
         for _ in range(2):
             reader, writer = await server.connect()
-            writer.write(b"GET / HTTP/1.1\r\n\r\n")
+            writer.write(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
             await reader.readuntil(b"\r\n\r\n")
         status, _, body = await server.send(b"")
         assert (status, server.app.calls) == (503, 2)
@@ -224,13 +226,13 @@ async def test_an_idle_connection_is_closed_to_admit_a_new_one(monkeypatch: pyte
     async with served(connections_max=2) as server:
         server.app.hold = asyncio.Event()
         _, busy = await server.connect()
-        busy.write(b"GET / HTTP/1.1\r\n\r\n")
+        busy.write(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
         while not server.app.calls:
             await asyncio.sleep(0.01)
         idle, _ = await server.connect()
         late, writer = await server.connect()
         assert await idle.read() == b""
-        writer.write(b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n")
+        writer.write(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
         while server.app.calls < 2:
             await asyncio.sleep(0.01)
         server.app.hold.set()
@@ -241,7 +243,7 @@ async def test_too_many_pipelined_requests_abort_the_connection() -> None:
     async with served() as server:
         server.app.hold = asyncio.Event()
         reader, writer = await server.connect()
-        writer.write(b"GET / HTTP/1.1\r\n\r\n" * (PIPELINE_MAX + 2))
+        writer.write(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n" * (PIPELINE_MAX + 2))
         assert await read_rest(reader) == b""
         assert server.app.calls == 1
 
@@ -249,7 +251,9 @@ async def test_too_many_pipelined_requests_abort_the_connection() -> None:
 async def test_pipelined_requests_get_their_responses_in_order() -> None:
     async with served() as server:
         reader, writer = await server.connect()
-        writer.write(b"".join(b"POST / HTTP/1.1\r\ncontent-length: 1\r\n\r\n%d" % number for number in range(9)))
+        writer.write(
+            b"".join(b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\n%d" % number for number in range(9))
+        )
         for number in range(9):
             await reader.readuntil(b"\r\n\r\n")
             assert await reader.readexactly(1) == b"%d" % number
@@ -259,14 +263,14 @@ async def test_pipelined_requests_get_their_responses_in_order() -> None:
 
 
 def post(body: bytes) -> bytes:
-    return b"POST / HTTP/1.1\r\ncontent-length: %d\r\n\r\n" % len(body) + body
+    return b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r\n" % len(body) + body
 
 
-BROKEN = b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\nzz\r\n"
+BROKEN = b"POST / HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\nzz\r\n"
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("rest", [b"xx", b"\x16\x03\x01\x00", b"GET /\xff HTTP/1.1\r\n\r\n", BROKEN])
+@pytest.mark.parametrize("rest", [b"xx", b"\x16\x03\x01\x00", b"GET /\xff HTTP/1.1\r\nhost: x\r\n\r\n", BROKEN])
 @pytest.mark.parametrize("whole", [1, 2])
 async def test_a_malformed_request_is_rejected_after_the_earlier_responses(rest: bytes, whole: int) -> None:
     """A rejection reports "not applied", so it must not be mistaken for the response to an applied request."""
@@ -291,8 +295,8 @@ async def test_a_malformed_request_is_rejected_after_the_earlier_responses(rest:
 async def test_an_upgrade_request_is_served_as_plain_http(protocol: bytes, size: int) -> None:
     """Java's HTTP client asks for an upgrade with its first request of any kind."""
     send = b"connection: Upgrade, HTTP2-Settings\r\nupgrade: " + protocol + b"\r\nhttp2-settings: AAMAAABk\r\n"
-    chunked = b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n" + send + b"\r\n2\r\nyo\r\n0\r\n\r\n"
-    last = b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n"
+    chunked = b"POST / HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n" + send + b"\r\n2\r\nyo\r\n0\r\n\r\n"
+    last = b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
     request = post(b"hi").replace(b"\r\n", b"\r\n" + send, 1) + chunked + last
     async with served() as server:
         reader, writer = await server.connect()
