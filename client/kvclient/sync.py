@@ -96,13 +96,14 @@ def connect(
             comma-separated or as an iterable; or the path of `cluster.toml`. None uses `KVNODE_URL`, or else
             127.0.0.1:7401. One reachable node is enough; the client discovers the others. In a URL, the port defaults
             to 7401, STORE replaces "default" as the client's own store, and the options are the arguments below except
-            `lazy`. An argument overrides the URL's option.
+            `lazy`. An argument overrides the URL's option. A URL without hosts, such as `kvnode:///cache`, takes the
+            hosts and whatever else it does not state from `KVNODE_URL`.
         cluster: Expected cluster name. Nodes of any other cluster are rejected. Empty accepts any name.
         ca: PEM file with the cluster's CA certificates; enables TLS. Defaults to `KVNODE_CA`.
         cert: PEM file with the client certificate. Defaults to `KVNODE_CERT`.
         key: PEM file with the private key of `cert`. Defaults to `KVNODE_KEY`.
         token: Authentication token, as an alternative to `cert` and `key`. Defaults to `KVNODE_TOKEN`, or to the
-            contents of the file named by `KVNODE_TOKEN_FILE`.
+            contents of the file named by `KVNODE_TOKEN_FILE`, which is read again for each new connection.
         zone: The zone in which this program runs, as named in the cluster file. Requests then go to each key's replica
             in that zone. Defaults to `KVNODE_ZONE`. Without a zone, they go to the key's primary.
         consistency: Default consistency level: "eventual", "quorum", "session" or "strong".

@@ -26,8 +26,8 @@ def test_the_settings_of_the_guide_follow_the_variable(
     settings = {}
     for program in re.findall(r"```python\n(# config.py.*?)```", page, re.DOTALL):
         exec(program, settings)
-    assert settings["CACHE_KVNODE_URL"] == f"{url}/cache?zone=zone1"
-    assert settings["RATELIMIT_STORAGE_URI"] == f"{url}/limits?zone=zone1"
+    assert settings["CACHE_KVNODE_URL"] == "kvnode:///cache"
+    assert settings["RATELIMIT_STORAGE_URI"] == "kvnode:///limits"
     settings["SESSION_CACHELIB"].set("from the guide", 1)
     with kvclient.sync.connect(f"{url}/logins") as kv:
         assert kv.count(match="*from the guide", complete=True) == 1
@@ -85,3 +85,11 @@ def test_the_cache_follows_the_contract_of_cachelib(shared_cluster: RealCluster)
         other.set("n", {1})
     assert cache.clear()
     assert (cache.get("n"), other.get("n")) == (None, [1, 2])
+
+
+def test_a_cache_option_of_redis_is_ignored_with_a_warning() -> None:
+    require("cachelib")
+    from kvclient.integrations.flask_caching import cache
+
+    with pytest.warns(UserWarning, match="ignores the cache options socket_timeout"):
+        assert cache(None, {}, [], {"socket_timeout": 3, "default_timeout": 7}).default_timeout == 7

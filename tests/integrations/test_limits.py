@@ -127,3 +127,17 @@ async def test_an_outage_is_reported_as_limits_expects(limits: Any, scheme: str)
         await result(limits.storage.storage_from_string(url, wrap_exceptions=True).acquire_entry("key", 1, 1))
     with pytest.raises(kvclient.NotConnected):
         await result(limits.storage.storage_from_string(url).incr("key", 1))
+
+
+@pytest.mark.parametrize("url", ["kvnode:///limits", "async+kvnode:///limits"])
+def test_an_option_of_redis_is_ignored_with_a_warning_and_a_wrong_case_is_refused(url: str) -> None:
+    require("limits")
+    from limits.errors import ConfigurationError
+    from limits.storage import storage_from_string
+
+    import kvclient.integrations.limits  # noqa: F401
+
+    with pytest.warns(UserWarning, match="ignores the storage options socket_connect_timeout: it has key_prefix"):
+        storage_from_string(url, socket_connect_timeout=30)
+    with pytest.raises(ConfigurationError, match="write key_prefix"):
+        storage_from_string(url, KEY_PREFIX="shop")

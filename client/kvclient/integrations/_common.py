@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Coroutine, Iterable
+import warnings
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from datetime import timedelta
 from functools import lru_cache, partial, wraps
+from itertools import product
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from urllib.parse import quote
 
@@ -55,11 +57,12 @@ def connect(url: str | None, *, fails_fast: bool = True) -> sync.Kv:
     With `fails_fast`, the option `fail_fast_after` defaults to the call timeout. Once an outage has lasted that long,
     calls fail without waiting.
     """
-    return _connect(resolve(url), fails_fast)
+    return _connect(resolve(url), fails_fast, from_environment())
 
 
 @lru_cache(maxsize=CLIENTS_MAX)
-def _connect(url: str, fails_fast: bool) -> sync.Kv:
+def _connect(url: str, fails_fast: bool, _variable: str) -> sync.Kv:
+    """Create the client. KVNODE_URL is a part of the cache's key, because a URL without hosts depends on it."""
     given = parse_url(url).options if is_url(url) else {}
     defaults: dict[str, Any] = {"consistency": "strong"}
     if fails_fast:  # a URL with a long `connect_timeout` asks to wait for a cluster that is still starting
@@ -67,6 +70,23 @@ def _connect(url: str, fails_fast: bool) -> sync.Kv:
         defaults["fail_fast_after"] = min(timeout_s, CONNECT_TIMEOUT_S_MAX)
     missing = {name: value for name, value in defaults.items() if name not in given}
     return sync.connect(url, concurrency="last-write", lazy=True, **missing)
+
+
+def check_option_names(given: Iterable[object], known: Sequence[str], kind: str, refusal: type[Exception]) -> None:
+    """Raise `refusal` for a `known` option in the wrong case, and warn of the options that only other backends have.
+
+    `kind` is what the framework calls one of these options, such as "cache option".
+    """
+    unknown = [str(name) for name in given if name not in known]
+    for name, meant in product(unknown, known):
+        if name.lower() == meant.lower():  # a site with django-redis's SERIALIZER would otherwise run pickles
+            raise refusal(f"kvnode has no {kind} {name}: write {meant}")
+    if unknown:
+        warnings.warn(
+            f"kvnode ignores the {kind}s {', '.join(unknown)}: it has {', '.join(known)}, and takes timeouts,"
+            " credentials and other options of the connection from the URL",
+            stacklevel=3,
+        )
 
 
 def is_outage(error: BaseException) -> bool:

@@ -5,10 +5,8 @@ from __future__ import annotations
 import logging
 import math
 import pickle
-import warnings
 from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
-from itertools import product
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
@@ -19,6 +17,7 @@ from kvclient import runtime
 from kvclient.errors import KvError, OperationRefused, StoreFull
 from kvclient.integrations._common import (
     DJANGO_NAMESPACE,
+    check_option_names,
     connect,
     fit_key,
     has_passed,
@@ -95,20 +94,6 @@ def _codec(options: Mapping[str, Any]) -> Codec:
     return Codec(serializer, allow_pickle, replaces_pickle=serializer is not pickle)
 
 
-def _check_names(options: Mapping[str, Any]) -> None:
-    """Refuse an option of this backend in the wrong case, and warn of those that only other backends have."""
-    unknown = [str(name) for name in options if name not in OPTIONS]
-    for name, meant in product(unknown, OPTIONS):
-        if name.lower() == meant.lower():  # a site with django-redis's SERIALIZER would otherwise run pickles
-            raise ImproperlyConfigured(f"kvnode has no cache option {name}: write {meant}")
-    if unknown:
-        warnings.warn(
-            f"kvnode ignores the cache options {', '.join(unknown)}: it has {', '.join(OPTIONS)}, and takes "
-            "timeouts, credentials and other options of the connection from the URL in LOCATION",
-            stacklevel=3,
-        )
-
-
 class KvnodeCache(BaseCache):
     """A Django cache backend for kvnode, whose `LOCATION` is a connection URL.
 
@@ -121,7 +106,7 @@ class KvnodeCache(BaseCache):
         super().__init__(params)
         self._kv = connect(location)
         options = params.get("OPTIONS") or {}
-        _check_names(options)
+        check_option_names(options, OPTIONS, "cache option", ImproperlyConfigured)
         self._objects = ObjectCache(self._kv, _codec(options))
         self.ignores_outages = _flag(options, "IGNORE_EXCEPTIONS", default=False)
 

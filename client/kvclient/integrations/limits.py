@@ -16,14 +16,16 @@ from typing import ClassVar, Final
 
 from limits import storage
 from limits.aio import storage as aio_storage
+from limits.errors import ConfigurationError
 from limits.storage.base import TimestampedSlidingWindow
 
 from kvclient import runtime
 from kvclient.errors import KvError, OperationRefused
-from kvclient.integrations._common import connect, fit_key, in_thread, to_ttl
+from kvclient.integrations._common import check_option_names, connect, fit_key, in_thread, to_ttl
 from kvclient.tracing import expecting
 
 NAMESPACE: Final = "limits:"
+OPTIONS: Final = ("key_prefix", "wrap_exceptions")
 _HIT: Final = struct.Struct("<dQ")
 """One hit of a moving window: its time in seconds since 1970, and its cost."""
 
@@ -44,8 +46,9 @@ class KvnodeStorage(
 
     STORAGE_SCHEME: ClassVar = ["kvnode"]
 
-    def __init__(self, uri: str = "", wrap_exceptions: bool = False, key_prefix: str = "") -> None:
+    def __init__(self, uri: str = "", wrap_exceptions: bool = False, key_prefix: str = "", **others: object) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
+        check_option_names(others, OPTIONS, "storage option", ConfigurationError)
         self._kv = connect(uri)
         self._prefix = f"{NAMESPACE}{key_prefix}:"
 
@@ -169,9 +172,9 @@ class AsyncKvnodeStorage(
 
     STORAGE_SCHEME: ClassVar = ["async+kvnode"]
 
-    def __init__(self, uri: str = "", wrap_exceptions: bool = False, key_prefix: str = "") -> None:
+    def __init__(self, uri: str = "", wrap_exceptions: bool = False, key_prefix: str = "", **others: object) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self._blocking = KvnodeStorage(uri.removeprefix("async+"), key_prefix=key_prefix)
+        self._blocking = KvnodeStorage(uri.removeprefix("async+"), wrap_exceptions, key_prefix, **others)
 
     @property
     def base_exceptions(self) -> type[Exception]:

@@ -1,13 +1,9 @@
 """The settings of the shop. Sessions have their own store, so that no eviction or `cache.clear()` logs anybody out."""
 
-import os
-
-KVNODE_URL = os.environ.get("KVNODE_URL", "kvnode://127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403")
-KVNODE, _, QUERY = KVNODE_URL.partition("?")
-
+# A URL without a host means the cluster in KVNODE_URL, or else 127.0.0.1:7401.
 CACHES = {
-    "default": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": f"{KVNODE}/cache?{QUERY}"},
-    "sessions": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": f"{KVNODE}/logins?{QUERY}"},
+    "default": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": "kvnode:///cache"},
+    "sessions": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": "kvnode:///logins"},
 }
 SESSION_ENGINE = "kvclient.integrations.django_sessions"
 SESSION_CACHE_ALIAS = "sessions"

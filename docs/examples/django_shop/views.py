@@ -1,7 +1,6 @@
 """The views of the shop. Only the stock uses kvclient directly."""
 
 import limits
-from django.conf import settings
 from django.core.cache import cache
 from django.http import JsonResponse
 from django.urls import path
@@ -10,8 +9,8 @@ from django.views.decorators.http import require_POST
 import kvclient.integrations.limits  # registers kvnode:// with `limits`
 import kvclient.sync
 
-kv = kvclient.sync.connect(settings.KVNODE_URL, consistency="strong", lazy=True)
-storage = limits.storage.storage_from_string(f"{settings.KVNODE}/limits?{settings.QUERY}")
+kv = kvclient.sync.connect(consistency="strong", lazy=True)
+storage = limits.storage.storage_from_string("kvnode:///limits")
 limiter = limits.strategies.MovingWindowRateLimiter(storage)
 LOGINS = limits.parse("10/hour")
 

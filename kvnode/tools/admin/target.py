@@ -201,7 +201,9 @@ def _from_url(url: Url) -> Target:
     for option, name in zip(("ca", "cert", "key", "token"), VARIABLES, strict=False):
         if option in options:
             os.environ[name] = options.pop(option)
-    cluster = options.pop("cluster", "")
+    if url.seeds.ca:
+        os.environ.setdefault(VARIABLES[0], url.seeds.ca)
+    cluster = options.pop("cluster", url.seeds.cluster)
     return Target(url.addresses, tuple(map(str, url.addresses)), cluster, options=options)
 
 

@@ -18,7 +18,7 @@ VARIABLES = {
     "KVNODE_CERT": "Clients and commands: the user's certificate.",
     "KVNODE_KEY": "Clients and commands: the private key of that certificate.",
     "KVNODE_TOKEN": "Clients and commands: the user's access token, as an alternative to a certificate.",
-    "KVNODE_TOKEN_FILE": "Clients and commands: a file that holds the access token.",
+    "KVNODE_TOKEN_FILE": "Clients and commands: a file that holds the access token, read for each new connection.",
     "KVNODE_LOG_LEVEL": "The default of `--log-level`.",
     "KVNODE_LOG_JSON": "The default of `--log-json`.",
     "KVNODE_METRICS_AT": "Nodes: the metrics port, overriding `[metrics] port`.",

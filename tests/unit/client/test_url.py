@@ -12,6 +12,7 @@ import pytest
 
 import kvclient
 import kvclient.sync
+from kvclient.integrations._common import connect as connect_backend
 from kvclient.lazy import LazyKv, LazyStore
 from kvclient.net.addressing.addresses import Address
 from kvclient.net.addressing.url import parse_url
@@ -68,6 +69,47 @@ async def test_the_environment_names_the_cluster_and_arguments_override_it(
     assert [request.name for request in cluster.requests(m.Mutate)] == [b"users\0k"]
     monkeypatch.delenv("KVNODE_URL")
     assert kvclient.connect()._seeds.addresses == (Address("127.0.0.1", 7401),)
+
+
+@pytest.mark.parametrize(
+    ("variable", "short", "whole"),
+    [
+        ("", "kvnode:///cache", "kvnode://127.0.0.1:7401/cache"),
+        ("db1:1,db2:2", "kvnode:///cache?r=2", "kvnode://db1:1,db2:2/cache?r=2"),
+        ("kvnode://:t@db/users?ca=a&r=2", "kvnode:///cache?r=3", "kvnode://:t@db/cache?ca=a&r=3"),
+        ("kvnode://db/users?zone=east", "kvnode://?r=3", "kvnode://db/users?zone=east&r=3"),
+        ("kvnode://db?ca=a&cert=c&key=k", "kvnode://:t@/cache", "kvnode://:t@db/cache?ca=a"),
+        ("kvnode://:t@db?ca=a", "kvnode:///cache?cert=c&key=k", "kvnode://db/cache?ca=a&cert=c&key=k"),
+    ],
+)
+def test_a_url_without_hosts_takes_the_rest_from_the_variable(
+    variable: str, short: str, whole: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVNODE_URL", variable)
+    assert parse_url(short) == parse_url(whole)
+
+
+def test_a_url_with_hosts_takes_nothing_from_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVNODE_URL", "kvnode://:t@db/users?ca=a")
+    url = parse_url("kvnode://other")
+    assert (url.store, url.options) == ("", {})
+
+
+@pytest.mark.parametrize("where", [None, "kvnode:///cache", "kvnode:///logins"])
+def test_the_variable_itself_must_name_a_host(where: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVNODE_URL", "kvnode:///cache")
+    with pytest.raises(kvclient.InvalidRequest, match="KVNODE_URL must name a host"):
+        kvclient.connect(where)
+
+
+def test_backends_share_a_client_for_a_url_without_hosts_only_while_the_variable_is_the_same(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("KVNODE_URL", "kvnode://127.0.0.1:1")
+    first = connect_backend("kvnode:///cache")
+    assert connect_backend("kvnode:///cache") is first
+    monkeypatch.setenv("KVNODE_URL", "kvnode://127.0.0.1:2")
+    assert connect_backend("kvnode:///cache") is not first
 
 
 async def test_a_lazy_client_connects_once_at_its_first_call(cluster: Any, caplog: pytest.LogCaptureFixture) -> None:

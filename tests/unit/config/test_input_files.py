@@ -11,6 +11,7 @@ from kvclient.content import encode
 from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net.addressing import credentials, files
 from kvclient.net.addressing.addresses import parse_seeds
+from kvclient.net.addressing.token_file import token_in_file
 from kvnode import config
 from kvnode.dapr import component_files
 from kvnode.tools.bulk import jsonl
@@ -40,7 +41,7 @@ def test_utf8_files_from_windows_are_read(tmp_path: Path, monkeypatch: pytest.Mo
     assert len(parse_seeds(file).addresses) == 3
     file.write_text("secret\r\n", "utf-8-sig")
     monkeypatch.setenv("KVNODE_TOKEN_FILE", str(file))
-    assert credentials.token_in_file("KVNODE_TOKEN_FILE") == "secret"
+    assert token_in_file("KVNODE_TOKEN_FILE") == "secret"
     assert jsonl.parse_value_bytes("[1]".encode("utf-8-sig"), "json") == "[1]"
 
 
@@ -51,7 +52,7 @@ def test_a_file_in_another_encoding_is_refused_with_the_remedy(
     file = tmp_path / "saved"
     file.write_text("# Zoë\n", encoding)
     monkeypatch.setenv("KVNODE_TOKEN_FILE", str(file))
-    for read in (config.load, parse_seeds, lambda _: credentials.token_in_file("KVNODE_TOKEN_FILE")):
+    for read in (config.load, parse_seeds, lambda _: token_in_file("KVNODE_TOKEN_FILE")):
         with pytest.raises(ConfigError, match="save it as UTF-8"):
             read(file)
     with pytest.raises(InvalidRequest, match="save it as UTF-8"):
@@ -107,7 +108,7 @@ def test_oversized_token_and_certificate_files_are_refused(tmp_path: Path, monke
         credentials.Credentials(ca=str(file)).context()
     monkeypatch.setenv("KVNODE_TOKEN_FILE", str(file))
     with pytest.raises(ConfigError, match="larger than the limit"):
-        credentials.token_in_file("KVNODE_TOKEN_FILE")
+        token_in_file("KVNODE_TOKEN_FILE")
 
 
 def test_a_transaction_stops_reading_at_its_limit() -> None:

@@ -1,7 +1,7 @@
 """Client credentials, from the arguments of `connect` or from the environment (S4, S5).
 
-Arguments take precedence. Secrets are sent only over TLS, and only to a peer with a node certificate. The PEM files are
-read for each connection, so rotated files take effect with the next one.
+Arguments take precedence. Secrets are sent only over TLS, and only to a peer with a node certificate. The PEM files and
+the token file are read for each connection, so rotated files take effect with the next one.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ import ssl
 from typing import NamedTuple
 
 from kvclient.errors import ConfigError, InvalidRequest
-from kvclient.net.addressing.files import read_bytes, read_text
+from kvclient.net.addressing.files import read_bytes
 from kvclient.net.addressing.tls import Channel, make_context, role_in
+from kvclient.net.addressing.token_file import TokenFile, token_file_in
 
 VARIABLES = ("KVNODE_CA", "KVNODE_CERT", "KVNODE_KEY", "KVNODE_TOKEN", "KVNODE_TOKEN_FILE")
 _PEM_EXPECTED = "expected PEM files, and for a certificate its matching unencrypted key (key=..., KVNODE_KEY)"
@@ -22,12 +23,12 @@ File = str | os.PathLike[str]
 
 
 class Credentials(NamedTuple):
-    """Paths of the CA, certificate and key files (PEM), and a token. Each may be empty."""
+    """Paths of the CA, certificate and key files (PEM), and a token or the file that holds it. Each may be empty."""
 
     ca: str = ""
     cert: str = ""
     key: str = ""
-    token: str = ""
+    token: str | TokenFile = ""
 
     def __repr__(self) -> str:
         """Return a representation without the token, because debuggers and error trackers display variables."""
@@ -49,10 +50,15 @@ class Credentials(NamedTuple):
         context = self.context()
         return inner if context is None else Channel(inner, context, check_node_uri)
 
+    def field(self, name: str) -> str:
+        """Return the value that `with_field` has added under `name`, or ""."""
+        return ""
+
     @property
     def hello_fields(self) -> dict[str, str]:
-        """The credential fields to send in HELLO."""
-        return {"token": self.token} if self.token else {}
+        """The fields to send in the HELLO of a new connection. Each access reads the token file, if there is one."""
+        token = self.token if isinstance(self.token, str) else self.token.read()
+        return {"token": token} if token else {}
 
 
 class _WithFields(Credentials):
@@ -60,9 +66,12 @@ class _WithFields(Credentials):
 
     fields: dict[str, str]
 
+    def field(self, name: str) -> str:
+        return self.fields.get(name, "")
+
     @property
     def hello_fields(self) -> dict[str, str]:
-        return self.fields
+        return super().hello_fields | self.fields
 
 
 def with_field(credentials: Credentials, name: str, value: str) -> Credentials:
@@ -70,7 +79,8 @@ def with_field(credentials: Credentials, name: str, value: str) -> Credentials:
     if not value:
         return credentials
     extended = _WithFields(*credentials)
-    extended.fields = {**credentials.hello_fields, name: value}
+    earlier = credentials.fields if isinstance(credentials, _WithFields) else {}
+    extended.fields = earlier | {name: value}
     return extended
 
 
@@ -87,12 +97,12 @@ def find(ca: File = "", cert: File = "", key: File = "", token: str = "", *, kno
 
     `known_ca` is the CA path from the cluster file. Raises InvalidRequest or ConfigError.
     """
-    given = [os.fspath(value) for value in (cert, key, token)]
-    if not any(given):
-        given = [os.environ.get(name, "") for name in VARIABLES[1:4]]
-        given[2] = given[2] or token_in_file("KVNODE_TOKEN_FILE")
-    found = Credentials(os.fspath(ca) or os.environ.get("KVNODE_CA", "") or known_ca, *given)
-    if any(given) and not found.ca:
+    ca = os.fspath(ca) or os.environ.get("KVNODE_CA", "") or known_ca
+    found = Credentials(ca, os.fspath(cert), os.fspath(key), os.fspath(token))
+    if not any(found[1:]):
+        cert, key, token = (os.environ.get(name, "") for name in VARIABLES[1:4])
+        found = Credentials(ca, cert, key, token or token_file_in("KVNODE_TOKEN_FILE") or "")
+    if any(found[1:]) and not found.ca:
         raise InvalidRequest("a certificate or a token requires TLS: pass ca=..., or set KVNODE_CA")
     found.context()
     return found
@@ -110,18 +120,3 @@ def with_zone(credentials: Credentials, zone: object) -> Credentials:
             f" {ZONE_CHARACTERS_MAX} characters, not {found!r:.80}"
         )
     return with_field(credentials, "zone", found)
-
-
-def token_in_file(variable: str) -> str:
-    """Read a token from the file named by an environment variable; return "" if it is unset. Raises ConfigError."""
-    if not (file := os.environ.get(variable)):
-        return ""
-    try:
-        token = read_text(file).strip()
-    except OSError as error:
-        raise ConfigError(f"{variable} is {file}, which cannot be read: {error.strerror}") from error
-    except ConfigError as error:
-        raise ConfigError(f"{variable} is {file}, but {error}") from error
-    if not token:  # a user who names a token file does not intend to connect anonymously
-        raise ConfigError(f"{variable} is {file}, which contains no token: expected one line of text")
-    return token

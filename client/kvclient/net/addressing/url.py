@@ -1,5 +1,7 @@
 """Connection URLs: `kvnode://[:TOKEN@]HOST[:PORT][,HOST[:PORT]...][/STORE][?OPTION=VALUE&...]`.
 
+A URL without hosts, such as `kvnode:///cache`, takes whatever it does not state from KVNODE_URL, as libpq's URLs do.
+
 In a malformed URL the token may be anywhere, so no error of this module quotes any part of its input, and none is
 chained to an exception that does.
 """
@@ -8,13 +10,13 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeGuard, get_args
 from urllib.parse import unquote
 
 from kvclient.errors import InvalidRequest
-from kvclient.net.addressing.addresses import Address
+from kvclient.net.addressing.addresses import Address, Seeds, parse_seeds
 from kvclient.options import Concurrency, Consistency
 from kvclient.units import ambiguity, parse_bytes, parse_seconds
 
@@ -32,11 +34,16 @@ _FLAGS: Final = {"true": True, "1": True, "false": False, "0": False}
 class Url:
     """The parts of a connection URL."""
 
-    addresses: tuple[Address, ...]
+    seeds: Seeds
     store: str
     """The default store; empty if the URL names none."""
     options: Mapping[str, Any] = field(repr=False)
     """Keyword arguments of `connect`, including the token."""
+
+    @property
+    def addresses(self) -> tuple[Address, ...]:
+        """The addresses of the nodes."""
+        return self.seeds.addresses
 
 
 def from_environment() -> str:
@@ -51,8 +58,31 @@ def is_url(where: object) -> TypeGuard[str]:
     return "://" in where or (not where.lower().endswith(".toml") and ("@" in where or "?" in where))
 
 
+def locate(where: str | os.PathLike[str] | Iterable[str] | None) -> Url:
+    """Interpret the first argument of `connect`. Raises InvalidRequest or ConfigError."""
+    if where is None:
+        where = from_environment() or DEFAULT_ADDRESS
+    return parse_url(where) if is_url(where) else Url(parse_seeds(where), "", {})
+
+
 def parse_url(text: str) -> Url:
-    """Parse a connection URL. Raises InvalidRequest."""
+    """Parse a connection URL, and complete it if it has no hosts. Raises InvalidRequest or ConfigError."""
+    own = _parse(text)
+    if own.addresses:
+        return own
+    if text.strip() == from_environment():
+        raise _invalid(f"{VARIABLE} must name a host, because it has no other URL to take one from")
+    try:
+        base = locate(None)
+    except InvalidRequest as error:
+        raise InvalidRequest(f"a URL without hosts takes them from {VARIABLE}, which is unusable: {error}") from None
+    # A token beside an inherited certificate, or the reverse, would leave open which user the client is.
+    replaced = ("cert", "key") if "token" in own.options else ("token",) if "cert" in own.options else ()
+    inherited = {name: value for name, value in base.options.items() if name not in replaced}
+    return Url(base.seeds, own.store or base.store, {**inherited, **own.options})
+
+
+def _parse(text: str) -> Url:
     text = text.strip()
     if text[: len(_SCHEME)].lower() != _SCHEME:
         raise _invalid("it does not start with kvnode://")
@@ -68,7 +98,8 @@ def parse_url(text: str) -> Url:
         if "token" in options:
             raise _invalid("it has a token both before the @ and as an option")
         options["token"] = unquote(user[1:])
-    return Url(tuple(dict.fromkeys(map(_parse_host, hosts.split(",")))), unquote(store), options)
+    addresses = tuple(dict.fromkeys(map(_parse_host, hosts.split(",")))) if hosts else ()
+    return Url(Seeds(addresses, ""), unquote(store), options)
 
 
 def _invalid(reason: str) -> InvalidRequest:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from pathlib import Path
 
@@ -47,8 +48,35 @@ def test_arguments_override_the_environment_which_overrides_the_cluster_file(
     (tmp_path / "token").write_text("abc\n")
     monkeypatch.setenv("KVNODE_TOKEN_FILE", str(tmp_path / "token"))
     monkeypatch.setenv("KVNODE_CA", ca)
-    assert credentials.find(known_ca="absent") == (ca, "", "", "abc")
+    found = credentials.find(known_ca="absent")
+    assert (found[:3], found.hello_fields) == ((ca, "", ""), {"token": "abc"})
     assert credentials.find(cert=cert, key=key) == (ca, cert, key, ""), "a certificate argument overrides the token too"
+
+
+def test_each_connection_gets_the_latest_token_that_the_file_has_held(
+    config: Config, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (file := tmp_path / "token").write_text("old\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("KVNODE_TOKEN_FILE", "token")
+    found = credentials.with_field(credentials.with_zone(credentials.find(ca=config.ca), "east"), "client", "7")
+    monkeypatch.chdir("/")
+    for content in (b"new\n", b"", b"\xff"):
+        file.write_bytes(content)
+        assert found.hello_fields == {"token": "new", "zone": "east", "client": "7"}
+    file.unlink()
+    assert found.hello_fields["token"] == "new"
+
+
+def test_a_pipe_is_read_once_for_all_clients(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
+    reader, writer = os.pipe()
+    os.write(writer, b"abc\n")
+    os.close(writer)
+    monkeypatch.setenv("KVNODE_TOKEN_FILE", f"/dev/fd/{reader}")
+    try:
+        assert [credentials.find(ca=config.ca).hello_fields for _ in range(2)] == [{"token": "abc"}] * 2
+    finally:
+        os.close(reader)
 
 
 def test_credentials_require_tls(config: Config) -> None:
