@@ -66,4 +66,4 @@ if [ -n "$correction" ]; then
     exit 4
 fi
 await "the cluster file reaches $name-0, usually within two minutes" has_file
-inside kvnode apply --unchanged-ok || exit 1 # its own code 4 would be mistaken for wrong zones
+inside kvnode apply --yes --unchanged-ok || exit 1 # its own code 4 would be mistaken for wrong zones

@@ -319,7 +319,7 @@ async def lost_disk(demo: Demo, kv: Kv) -> None:
     await demo.kvnode("kill", victim)
     shutil.rmtree(demo.directory / victim)
     started = time.monotonic()
-    await demo.kvnode("replace", victim)
+    await demo.kvnode("replace", victim, "--yes")
     took = time.monotonic() - started
     await wait_for_convergence(demo)
     demo.records |= written

@@ -56,7 +56,7 @@ def test_a_node_reports_its_location_and_stays_ready_after_it_has_left(tmp_path)
         member, leaving = start("n1"), start("n2")
         critical = json.loads(kvnode("status", "--wait", "100", "--json", cwd=tmp_path).stdout)["critical"]
         assert (critical["zone"], critical["host"]) == (["z-n1", "z-n2"], ["m-n1", "m-n2"])
-        assert kvnode("leave", "n2", cwd=tmp_path).returncode == 0
+        assert kvnode("leave", "n2", "--yes", cwd=tmp_path).returncode == 0
         wait_until_ready(leaving, ports["n2"], b"has left")
         stop(leaving)
         wait_until_ready(start("n2"), ports["n2"], b"has left")  # a drain recreates the pod

@@ -51,7 +51,8 @@ def test_the_commands_use_the_cluster_and_store_of_the_url(url: str, monkeypatch
         ("delete", 2, ""),
         ("delete --prefix=", 2, ""),
         ("delete --prefix a --etag x", 2, ""),
-        ("delete --prefix a", 0, "1"),
+        ("delete --prefix a", 2, ""),
+        ("delete --prefix a --yes", 0, "1"),
         ("count", 0, "1"),
     ):
         result = run(line)
@@ -63,7 +64,7 @@ def test_the_commands_use_the_cluster_and_store_of_the_url(url: str, monkeypatch
         item: Any = kv.get("b")
         assert item.value == 2
         assert item.expires_at is not None
-    assert json.loads(run("delete --everything --json").stdout) == {"prefix": "", "deleted": 1}
+    assert json.loads(run("delete --everything --yes --json").stdout) == {"prefix": "", "deleted": 1}
 
 
 @pytest.mark.slow
@@ -84,8 +85,8 @@ def test_listing_a_strong_store_without_a_quorum_fails(
 
 
 @pytest.mark.slow
-def test_deleting_a_prefix_asks_on_a_terminal(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(output, "is_terminal", lambda stream: stream is not sys.stdout)
+def test_deleting_a_prefix_asks_if_only_the_input_is_a_terminal(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(output, "is_terminal", lambda stream: stream is sys.stdin)
     with kvclient.sync.connect(url) as kv:
         kv.put_many({"a1": 1, "a2": 2, "b": 3})
         declined = run(f"delete --prefix a --address {url}", "n\n")
@@ -103,13 +104,13 @@ def test_only_match_deletes_by_a_pattern(url: str, monkeypatch: pytest.MonkeyPat
     with kvclient.sync.connect() as kv:
         kv.put_many(dict.fromkeys(("u/1", "u/2", "u/33", "v/1", "v/2"), 1))
         for literal in ("u/*", "--prefix u/*"):
-            assert "kvnode delete --match" in run(f"delete {literal}").stderr
+            assert "kvnode delete --match" in run(f"delete {literal} --yes").stderr
         for refused in ("*1", "u/1 u/2", "u/* --etag x", "u/* --prefix=", "* --prefix u --everything"):
-            assert run(f"delete --match {refused}").exit_code == 2, refused
-        assert run("delete --prefix u/ --match=").exit_code == 2
-        assert "the whole key" in run("delete --prefix u/ --match 1*").stderr
+            assert run(f"delete --yes --match {refused}").exit_code == 2, refused
+        assert run("delete --prefix u/ --yes --match=").exit_code == 2
+        assert "the whole key" in run("delete --prefix u/ --match 1* --yes").stderr
         assert kv.count() == 5
-        assert run("delete --everything --match *1").stdout == "2\n"
+        assert run("delete --everything --match *1 --yes").stdout == "2\n"
         monkeypatch.setattr(output, "is_terminal", lambda stream: stream is not sys.stdout)
         assert 'Delete 1 key matching "u/?"' in run("delete --match u/?", "y\n").stderr
         assert [item.key for item in kv.scan()] == ["u/33", "v/2"]

@@ -179,7 +179,7 @@ def test_a_cluster_without_a_file_grows_through_init_and_apply(shop: Path) -> No
     assert "nodes: 1 -> 3\n  replicas: 1 -> 3" in must("init --nodes 3")
     plan.DEFAULT_CONFIG.write_text(plan.on_free_ports(configuration.load(plan.DEFAULT_CONFIG)).to_toml())
     assert "`kvnode apply`" in must("up -d --no-gateway")
-    assert "has n1, n2, n3" in must("apply")
+    assert "has n1, n2, n3" in must("apply --yes")
     must("put k 2 --concurrency first-write --timeout 30", 3)
     must(f"delete k --concurrency first-write --etag={etag} --timeout 30")
     assert 'unknown node "n9"' in must("kill n2 n9", 1)
@@ -206,7 +206,7 @@ def test_a_node_that_the_user_has_started_is_not_started_again(shop: Path) -> No
     with subprocess.Popen(command) as node:
         try:
             assert any("waiting to join" in must("ring") for _ in range(100))
-            assert "n2 has joined" in must(f"join n2 --address {address}")
+            assert "n2 has joined" in must(f"join n2 --yes --address {address}")
             assert [each.id for each in statefile.running(plan.DEFAULT_DATA_DIR).nodes] == ["n1"]
         finally:
             node.kill()
@@ -223,7 +223,7 @@ def test_a_denied_join_starts_no_node(shop: Path, monkeypatch: pytest.MonkeyPatc
         'users.reader.may = [{ do = "read", store = "default" }]\n'
     )
     must("certs")
-    join = f"join n2 --address {up().nodes[0].address}"
+    join = f"join n2 --yes --address {up().nodes[0].address}"
     listed = plan.with_node(configuration.load(plan.DEFAULT_CONFIG.absolute()), "n2", "")
     plan.DEFAULT_CONFIG.write_text(listed.to_toml())
     monkeypatch.setenv("KVNODE_CA", ".kvnode/certs/ca.pem")
@@ -235,7 +235,7 @@ def test_a_denied_join_starts_no_node(shop: Path, monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_join_by_address_starts_only_a_node_that_the_folder_lists(shop: Path) -> None:
-    join = f"join n2 --address {up().nodes[0].address}"
+    join = f"join n2 --yes --address {up().nodes[0].address}"
     assert "select the cluster with --config cluster.toml" in must(join, 4)
     assert [each.id for each in statefile.running(plan.DEFAULT_DATA_DIR).nodes] == ["n1"]
     assert "would be started" in must("join n2 --dry-run --config cluster.toml")

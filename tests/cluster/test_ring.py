@@ -70,7 +70,7 @@ def send_change(cluster: Any, *change: Any) -> Any:
 def test_an_invalid_membership_change_is_rejected_and_changes_nothing(
     shared_cluster: Any, command: str, message: str
 ) -> None:
-    done = shared_cluster.kvnode(*command.split())
+    done = shared_cluster.kvnode(*command.split(), "--yes")
     assert done.returncode == 4, done.stderr
     assert message in done.stderr
     stats = ring(shared_cluster)
@@ -88,9 +88,16 @@ def test_an_invalid_membership_change_is_rejected_and_changes_nothing(
 )
 def test_an_invalid_node_name_starts_no_process(shared_cluster: Any, command: str, message: str) -> None:
     before = [node.id for node in statefile.running(shared_cluster.directory).nodes]
-    done = shared_cluster.kvnode(*command.split())
+    done = shared_cluster.kvnode(*command.split(), "--yes")
     assert done.returncode == 1, done.stderr
     assert message in done.stderr
+    assert [node.id for node in statefile.running(shared_cluster.directory).nodes] == before
+
+
+def test_a_join_without_a_terminal_or_yes_starts_no_process(shared_cluster: Any) -> None:
+    before = [node.id for node in statefile.running(shared_cluster.directory).nodes]
+    done = shared_cluster.kvnode("join", "n8", stdin=b"y\n")
+    assert (done.returncode, "--yes" in done.stderr) == (2, True), done.stderr
     assert [node.id for node in statefile.running(shared_cluster.directory).nodes] == before
 
 
@@ -108,7 +115,7 @@ def test_a_node_that_lost_its_disk_is_rebuilt_from_the_others(filled: Any) -> No
     assert done.returncode == 1, done.stderr
     assert "`kvnode replace n3 --data-dir" in done.stderr
     assert filled.node("n3").state == "waiting"
-    done = filled.kvnode("replace", "n3")
+    done = filled.kvnode("replace", "n3", "--yes")
     assert (done.returncode, done.stdout.splitlines()[-1]) == (
         0,
         "n3 has replaced the old n3: ring 3 has n1, n2, n3",
@@ -121,29 +128,29 @@ def test_a_change_without_a_majority_is_rejected(filled: Any) -> None:
     """R39: a ring is decided by a majority."""
     for name in ("n2", "n3"):
         filled.kvnode("kill", name)
-    done = filled.kvnode("replace", "n2", "n4")
+    done = filled.kvnode("replace", "n2", "n4", "--yes")
     assert done.returncode == 4, done.stderr
     assert "rejected: 1 of 3 nodes are reachable" in done.stderr
     for name in ("n2", "n3"):
         assert filled.kvnode("restart", name).returncode == 0
-    assert filled.kvnode("replace", "n2", "n4").returncode == 0
+    assert filled.kvnode("replace", "n2", "n4", "--yes").returncode == 0
 
 
 def test_a_cluster_grows_shrinks_and_restarts_with_its_current_members(filled: Any) -> None:
     done = filled.kvnode("join", "n4", "--dry-run")
     assert (done.returncode, names(filled)) == (0, ["n1", "n2", "n3"])
-    done = filled.kvnode("join", "n4", "--json")
+    done = filled.kvnode("join", "n4", "--yes", "--json")
     assert (done.returncode, json.loads(done.stdout)["done"], names(filled)) == (0, True, ["n1", "n2", "n3", "n4"])
     transferred = json.loads(done.stdout)["transferred"]
     assert 0 < transferred["keys"] < transferred["bytes"]
-    assert filled.kvnode("leave", "n2").returncode == 0
+    assert filled.kvnode("leave", "n2", "--yes").returncode == 0
     while any(node.id == "n2" for node in statefile.running(filled.directory).nodes):  # the node exits by itself
         time.sleep(0.1)
     statefile.send_request(
         filled.directory, 60, do="start", node="n2", like=""
     )  # It starts before n5 exists, so it does not know n5.
-    assert filled.kvnode("replace", "n1", "n5").returncode == 0
-    done = filled.kvnode("join", "n2")
+    assert filled.kvnode("replace", "n1", "n5", "--yes").returncode == 0
+    done = filled.kvnode("join", "n2", "--yes")
     assert done.returncode == 0, done.stderr
     daemon.stop(filled.directory)
     config = plan.make(data_dir=filled.directory)
@@ -162,14 +169,14 @@ def test_a_join_blocked_by_an_unresponsive_node_can_be_aborted_and_retried(fille
     shown = filled.kvnode("ring").stdout
     assert "ring 2: 4 nodes, 256 partitions; n4 joins" in shown
     assert "waiting: n4 is not responding" in shown
-    done = filled.kvnode("leave", "n1")
+    done = filled.kvnode("leave", "n1", "--yes")
     assert done.returncode == 4
     assert "in progress (ring 2: n4 joins), and cannot finish while n4 is not responding" in done.stderr
     assert "`kvnode abort --data-dir" in done.stderr
-    assert filled.kvnode("abort").returncode == 0
+    assert filled.kvnode("abort", "--yes").returncode == 0
     assert names(filled) == ["n1", "n2", "n3"]
     filled.kvnode("resume", "n4")
-    assert filled.kvnode("join", "n4").returncode == 0
+    assert filled.kvnode("join", "n4", "--yes").returncode == 0
     assert filled.kvnode("status").returncode == 0
 
 
@@ -199,7 +206,7 @@ async def test_a_client_follows_membership_changes_without_errors(filled: Any) -
         watchers = [group.create_task(watch(kv, number)) for number in range(KEYS)]
         workers = [group.create_task(work(kv, str(number))) for number in range(8)]
         for command in (["join", "n4"], ["replace", "n1", "n5"], ["leave", "n2"]):
-            done = await asyncio.to_thread(filled.kvnode, *command)
+            done = await asyncio.to_thread(filled.kvnode, *command, "--yes")
             assert done.returncode == 0, done.stderr
         async with asyncio.timeout(120):  # the leaving node may exit before the client learns the new ring
             while not set(kv._pool.links) == set(kv._pool.table.names) == {"n3", "n4", "n5"}:
@@ -238,23 +245,25 @@ def test_apply_updates_the_ring_from_an_edited_cluster_file(filled: Any, tmp_pat
         assert planned.returncode == 0, planned.stderr
         assert "replicas or weights change" in planned.stdout
         assert ring(filled)["epoch"] == epoch - 2
-        done = kvnode("apply", "--config", str(file))
+        done = kvnode("apply", "--yes", "--config", str(file))
         assert done.returncode == 0, done.stderr
         stats = ring(filled)
         assert (stats["epoch"], stats["stores"]["default"], stats["nodes"][0]["weight"]) == (epoch, [copies, 2, 2], 2.5)
         assert filled.kvnode("status", "--wait", "60").stdout.startswith("all is well")
-    done = kvnode("apply", "--config", str(file))
+    done = kvnode("apply", "--yes", "--config", str(file))
     assert done.returncode == 4
     assert "ring 5 already matches the cluster file" in done.stderr
     file.write_text(replace(config, partitions=8).to_toml())
-    assert "cannot change the number of partitions from 256 to 8" in kvnode("apply", "--config", str(file)).stderr
+    assert (
+        "cannot change the number of partitions from 256 to 8" in kvnode("apply", "--yes", "--config", str(file)).stderr
+    )
     more = tuple(
         replace(config.nodes[0], id=name, port=port)
         for name, port in zip(("n4", "n5"), plan.free_ports(2), strict=True)
     )
     file.write_text(replace(config, nodes=(heavy, *config.nodes[1:], *more)).to_toml())
     assert "n4 is not running; without --dry-run it would be started" in kvnode("plan", "--config", str(file)).stdout
-    done = kvnode("apply", "--config", str(file))
+    done = kvnode("apply", "--yes", "--config", str(file))
     assert (done.returncode, names(filled)) == (0, ["n1", "n2", "n3", "n4", "n5"]), done.stderr
 
 
@@ -268,7 +277,7 @@ def test_only_apply_changes_n_w_and_r_together_and_it_does_what_the_plan_shows(t
 
     with daemon.cluster(Replication().applied_to(replace(two, nodes=two.nodes[:1]))):
         planned = json.loads(kvnode("plan", "--json", cwd=tmp_path).stdout)
-        applied = json.loads(kvnode("apply", "--json", cwd=tmp_path).stdout)
+        applied = json.loads(kvnode("apply", "--yes", "--json", cwd=tmp_path).stdout)
         assert (planned["gets"], planned["critical"]) == ({"n2": 256}, applied["critical"])
         assert [node["owns"] for node in planned["nodes"]] == [node["owns"] for node in applied["nodes"]]
         assert [node["address"] for node in applied["nodes"]] == [node.address for node in two.nodes]

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 from click.testing import CliRunner
-from support.real_clusters import own_packages
+from support.real_clusters import confirmed, own_packages
 
 import kvclient
 from kvnode import config as configuration
@@ -91,7 +91,7 @@ class Site:
             self.file.write_text(config.to_toml())
 
     def kvnode(self, *arguments, code=0):
-        result = CliRunner().invoke(cli, [*arguments, "--config", str(self.file)], catch_exceptions=False)
+        result = CliRunner().invoke(cli, [*confirmed(arguments), "--config", str(self.file)], catch_exceptions=False)
         assert code in (None, result.exit_code), result.output
         return result.output
 

@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
-from support.real_clusters import kvnode
+from support.real_clusters import confirmed, kvnode
 from support.skips import needs_rocksdb
 
 import kvclient
@@ -48,7 +48,9 @@ class Project:
 
     def run(self, *arguments, code=0):
         with patch.dict(os.environ):  # commands put their credentials there
-            result = CliRunner().invoke(cli, [*arguments, "--config", str(self.file)], catch_exceptions=False)
+            result = CliRunner().invoke(
+                cli, [*confirmed(arguments), "--config", str(self.file)], catch_exceptions=False
+            )
         assert code in (None, result.exit_code), result.output
         return result.output
 

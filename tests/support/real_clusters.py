@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -60,6 +60,11 @@ class RealCluster:
     def control(self, what: str, node: str) -> None:
         """Have the supervisor kill, pause, resume or restart a node, and wait until it is done."""
         statefile.send_request(self.directory, 60, do=what, node=node)
+
+
+def confirmed(words: Sequence[str]) -> list[str]:
+    """Add --yes to a command that changes the cluster's ring or settings, as an operator who agrees would."""
+    return [*words, "--yes"] if words[0] in ("join", "leave", "replace", "abort", "apply") else list(words)
 
 
 def kvnode(*arguments: str, stdin: bytes = b"", cwd: Path | None = None) -> subprocess.CompletedProcess[str]:

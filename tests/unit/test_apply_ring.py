@@ -25,7 +25,7 @@ case "$*" in
     *configmap/kv*) cat file ;;
     *"kvnode ring"*) is_late asked || tee known < file ;;
     *"cat cluster.toml") is_late looked || tee arrived < file ;;
-    *"kvnode apply"*) [ -e known ] && [ -e arrived ] && echo applied ;;
+    *"kvnode apply --yes"*) [ -e known ] && [ -e arrived ] && echo applied ;;
     *) exit 2 ;;
 esac
 """

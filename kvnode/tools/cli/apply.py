@@ -1,6 +1,6 @@
 """The commands `plan` and `apply`, which update the store settings and the ring from the cluster file.
 
-Exit codes: 0 done; 1 aborted; 4 rejected, or nothing to change.
+Exit codes: 0 done; 1 aborted; 2 not confirmed; 4 rejected, or nothing to change.
 """
 
 from __future__ import annotations

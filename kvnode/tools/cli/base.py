@@ -25,11 +25,12 @@ These commands log at the level "info" by default, and all others at "warning".
 _SELECTING = {
     "import": ("--match", "--strip-prefix"),
     "export": ("--store",),
+    "delete": ("--store", "--prefix", "--match"),
     "restore": ("--store", "--prefix", "--only", "--since", "--until"),
     "up": ("--restore",),
     "node": ("--restore",),
 }
-"""The options that select the data which a command copies. A second value is refused, or the copy would lack a part."""
+"""The options that select the data on which a command works. A second value is refused, or a part would be left out."""
 
 
 class Command(click.Command):

@@ -16,6 +16,7 @@ from kvclient.internal import Glob
 from kvnode.tools.admin import output
 from kvnode.tools.admin.output import JsonText
 from kvnode.tools.cli.base import command
+from kvnode.tools.cli.confirmation import require_terminal, yes_option
 from kvnode.tools.cli.item_output import etag_text, print_updated, print_value
 from kvnode.tools.cli.options import (
     NOT_FOUND,
@@ -221,7 +222,7 @@ def _exit_not_found(key: str, cluster: ClusterOptions) -> None:
     " --everything.",
 )
 @click.option("--everything", is_flag=True, help="Delete all keys of the store, and print their number.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 def delete(
     key: str | None,
     cluster: ClusterOptions,
@@ -235,8 +236,8 @@ def delete(
 ) -> None:
     """Delete KEY. Deleting a key that does not exist also succeeds.
 
-    With --prefix, --match or --everything, the command asks for confirmation on a terminal. It deletes the keys in
-    batches, not atomically, and is safe to repeat.
+    With --prefix, --match or --everything, the command asks for confirmation, so a script needs --yes. It deletes the
+    keys in batches, not atomically, and is safe to repeat.
     """
     given = specified(w=_parse_w(w), **checks)
     _check_selection(key, prefix, match, everything=everything)
@@ -251,7 +252,8 @@ def delete(
             f"--{option} applies to one KEY, so it cannot be combined with --prefix, --match or --everything"
         )
     start = prefix or ""
-    if not yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr):
+    if not yes:
+        require_terminal()
         _confirm(cluster, start, match)
     deleted = cluster.use(lambda store: store.delete_prefix(start, match=match, everything=everything, **given))
     if not deleted:

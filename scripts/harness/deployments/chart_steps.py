@@ -154,7 +154,7 @@ def volume(release: Release) -> None:
         expect("the node asks to be rebuilt", lambda: f"kvnode replace {lost}" in release.kvnode("ring"))
         time.sleep(10)  # two readiness probes
         confirm_refusal("no other node can be evicted meanwhile", "disruption budget", *evict, stdin=eviction)
-        release.kvnode("replace", lost)
+        release.kvnode("replace", lost, "--yes")
         release.apply_ring()
 
 
@@ -288,7 +288,7 @@ def _grow(release: Release) -> None:
 def _shrink(release: Release) -> None:
     for last in (4, 3):
         containers = release.containers()
-        release.kvnode("leave", f"{NAME}-{last}")
+        release.kvnode("leave", f"{NAME}-{last}", "--yes")
         time.sleep(20)  # a pod becomes unready after three probes
         is_quiet = release.containers() == containers and all(map(is_ready, release.pods().values()))
         confirm("the pod of a node that has left stays ready, and so blocks no drain", is_quiet)

@@ -120,9 +120,15 @@ def test_a_command_that_copies_data_refuses_a_second_selection(name, option, tmp
         command.make_context(name, [*arguments, option, "1h", f"{option}=2h"])
 
 
+@pytest.mark.parametrize("option", ["--store", "--prefix", "--match"])
+def test_a_delete_refuses_a_second_selection(option):
+    with pytest.raises(click.UsageError, match=f"{option} takes one value, but got 2"):
+        cli.get_command(click.Context(cli), "delete").make_context("delete", [option, "a", option, "b"])
+
+
 def test_other_commands_keep_the_last_value_and_warn(capsys):
     arguments = ["--prefix", "a", "--prefix", "b", "--address", "a:1", "--address", "b:1"]
-    assert cli.get_command(click.Context(cli), "delete").make_context("delete", arguments).params["prefix"] == "b"
+    assert cli.get_command(click.Context(cli), "watch").make_context("watch", arguments).params["prefix"] == "b"
     assert capsys.readouterr().err == "kvnode: warning: --prefix takes one value, but got 2; only the last is used\n"
 
 
