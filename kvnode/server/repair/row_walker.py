@@ -158,7 +158,7 @@ class RowWalker:
         """Create a walker that waits about `pause_s` seconds between two walks over all rows."""
         self._registers = registers
         self._rng = rng
-        self.pause_s = pause_s
+        self._pause_s = pause_s
         self._now_s = now_s
         self._whole = _Walk([], 0.0)
         self._deleted = _Walk([], 0.0)
@@ -240,7 +240,7 @@ class RowWalker:
             walk.current = None
             if walk is self._whole:
                 self.full_walks += 1
-                walk.add(b"", _END, now_s + self.pause_s * (0.9 + 0.2 * self._rng.random()), _ALL)
+                walk.add(b"", _END, now_s + self._pause_s * (0.9 + 0.2 * self._rng.random()), _ALL)
             elif walk is self._deleted:
                 self._on_search_ended(prefix_of(due.start), is_end)
         work = self._deliver(walk.listeners, rows, now_s) if walk.listeners else deleted

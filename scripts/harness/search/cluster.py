@@ -12,7 +12,7 @@ from kvclient.net.connections.hedging import CHECK_S, SAMPLES_MIN
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig
 from kvnode.core.model.record import KeyState
 from kvnode.server.cluster.timings import TICK_S
-from kvnode.server.repair import purge
+from kvnode.server.repair import purge_queue
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS, SimTimers
 from kvnode.testing.simulation.loop import STEP_S
 from kvnode.testing.simulation.network import SOCKET_BYTES
@@ -173,8 +173,8 @@ class Cluster:
         key = self.row_keys[self.start.key]
 
         def next_step_s() -> float:
-            due_ms = primary.background.purge._due_ms(key, primary.registers.known(key))
-            return purge._rounded(loop.now_s + (due_ms - primary.clock.wall_ms()) / 1000 + purge._MARGIN_S)
+            due_ms = primary.background.purge._queue.due_ms(key, primary.registers.known(key))
+            return purge_queue._rounded(loop.now_s + (due_ms - primary.clock.wall_ms()) / 1000 + purge_queue._MARGIN_S)
 
         await asyncio.sleep(3)
         while state != "anchoring" and not primary.registers.known(key).anchored_ms:

@@ -18,7 +18,7 @@ from kvclient.ops.watches import watch
 from kvnode.config import StoreConfig, schema
 from kvnode.core.model import dedup
 from kvnode.server.rebalance import reconfiguration
-from kvnode.server.repair import purge, purge_steps, row_walker
+from kvnode.server.repair import purge_queue, purge_steps, row_walker
 from kvnode.server.replica import live_rows
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.watchers import WAIT_S
@@ -28,8 +28,8 @@ KEPT_MS: Final = 500
 _WAITS: Final[tuple[tuple[Any, str, float], ...]] = (
     (dedup, "KEEP_AFTER_DEADLINE_MS", KEPT_MS),
     (count_and_delete, "STAMP_AGE_MS_MAX", 300),  # like the real limit, about a sixth of the smallest gc_grace
-    (purge, "_QUIET_S", 0.2),
-    (purge, "_RETRY_S", 1.0),
+    (purge_queue, "_QUIET_S", 0.2),
+    (purge_queue, "_RETRY_S", 1.0),
     (purge_steps, "_REPLY_TIMEOUT_S", 1.0),
     (row_walker, "_FIRST_S", 0.3),
 )

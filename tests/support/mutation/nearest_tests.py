@@ -74,6 +74,7 @@ NEAREST_TESTS = {
         "tests/unit/client/ops/test_agreement.py",
         "tests/simulation/test_confirmed_scans.py",
     ),
+    "kvnode/core/purge_plan.py": (f"{_CORE}/test_purge_plan.py", *_PURGE),
     "kvnode/server/repair/purge_steps.py": _PURGE,
     "kvnode/server/replica/tombstones.py": _PURGE,
 }

@@ -218,7 +218,7 @@ def settled_tombstones_are_never_anchored_again(patch: Patcher) -> None:
 
 
 def only_the_primary_finishes_a_purge(patch: Patcher) -> None:
-    patch.setattr("kvnode.server.repair.purge._may_be_last_copy", lambda placement, key_state: False)
+    patch.setattr("kvnode.server.repair.purge_roles.is_settled", lambda key_state: False)
 
 
 def settled_tombstones_are_streamed_as_unsettled(patch: Patcher) -> None:

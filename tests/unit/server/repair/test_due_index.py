@@ -366,7 +366,7 @@ def test_a_clock_that_jumps_back_strands_no_key() -> None:
     write(world, b"v", 0, "old", ttl_ms=HOUR_MS // 2)
     world.run(0.2)
     purge = world.hosts[0].node.background.purge
-    assert purge._index.take_values(world.now_ms() + HOUR_MS, 5)
+    assert purge._queue._index.take_values(world.now_ms() + HOUR_MS, 5)
     write(world, b"v", 0, ttl_ms=5000)
     world.run(0.2)
     world.set_clock(0, -3000)

@@ -28,6 +28,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.repair_budget import BYTES_PER_S
 from kvnode.server.repair import proposal_resolver
 from kvnode.server.repair.purge import Purge
+from kvnode.server.repair.purge_queue import Shares
 
 STEPS = [m.PURGE_ANCHOR, m.PURGE_SETTLE, m.PURGE_REMOVE]
 
@@ -208,9 +209,9 @@ def test_competing_primaries_purge_safely() -> None:
     for _ in range(40):
         for index in (b, c):
             purge = world.hosts[index].node.background.purge
-            if world.row_key("k") not in purge._known:
-                purge._known.add(world.row_key("k"))
-                purge._schedule(world.row_key("k"), world.now_ms(index), holds_value=False)
+            if not purge._queue.is_tracked(world.row_key("k")):
+                purge._queue.track(world.row_key("k"))
+                purge._queue._schedule(world.row_key("k"), world.now_ms(index), holds_value=False)
         world.run(10.0)
         assert world.read("k", c) is None
         world.invariants()
@@ -373,7 +374,7 @@ def test_full_purge_queue_does_not_block_the_resolver() -> None:
     """Only the row walker finds proposals that were accepted before a restart."""
     world, a, _b, _c = purge_world(deleted=False)
     propose_and_die(world, a, lambda: world.put("k", b"left", a, timeout_ms=100))
-    world.hosts[a].node.background.purge._keys_max = 0
+    world.hosts[a].node.background.purge._queue._shares = Shares(0)
     world.run(20.0)
     assert not world.register(a, "k").latest.accepted_ballot
 
