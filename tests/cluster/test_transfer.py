@@ -297,8 +297,10 @@ async def test_a_backup_is_restored_after_every_disk_is_deleted(
         assert "resuming the interrupted restore" in done.stderr
         assert parse_report(done)["before"] + parse_report(done)["written"] == len(expected)
         async with kvclient.connect(new.addresses) as kv:
-            for store, given in {"default": 7, "statestore": 0, "forever": 0, "perishable/é \x01": 0}.items():
-                expected[store, "lock-tokens"] = [(b"%d" % (given + 2**32), True)], None
+            for store in ("default", "statestore", "forever", "perishable/é \x01"):
+                counter = (await kv.store(store).get("lock-tokens", consistency="strong")).value
+                assert counter / 1e6 == pytest.approx(time.time(), abs=600)
+                expected[store, "lock-tokens"] = [(b"%d" % counter, True)], None
             assert await everything(kv) == expected
         again = new.kvnode("restore", str(file))
         assert again.returncode == 2

@@ -9,11 +9,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
+from io import BytesIO
 
 import pytest
 from simulation.small import CONFIG, run
 from support.fixed_schedules import Case, both_ways, claim
-from support.simulated_backups import KEYS, LOST, backup, start_from
+from support.simulated_backups import KEYS, LATER_MS, LOST, backup, start_from
 
 import kvclient
 from kvnode.config import Config, StoreConfig, local
@@ -22,6 +23,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.view import initial_epoch
 from kvnode.server.storage import row_codec
 from kvnode.testing.simulation.world import SimWorld
+from kvnode.tools.bulk.backup.backup import Backup
 from scripts.harness.simulator.mutants import membership
 from scripts.harness.simulator.mutants import restores as mutants
 
@@ -246,7 +248,78 @@ def a_restored_node_keeps_the_placement_of_its_rows() -> None:
     run(world, main())
 
 
+def use_restored(content: bytes, minute: int, counter: int = 0) -> tuple[list[int], bytes]:
+    """Restore three nodes at `minute`, and take a lock at each. Return the tokens, and a backup of the result.
+
+    The first lock is in a store that the backup does not know. The default store's counter is then set to `counter`.
+    """
+    world = SimWorld(1, CONFIG)
+    for index in range(3):
+        start_from(world, index, content, later_ms=60_000 * minute + 40 * index)
+    tokens, file = [], BytesIO()
+
+    async def main() -> None:
+        await world.serving()
+        async with kvclient.connect(world.addresses, consistency="strong") as kv:
+            async with kv.store("new").lock("job", ttl=10) as lease:
+                tokens.append(lease.token)
+            for index in range(3):
+                world.crash(index)
+                async with kv.lock("job", ttl=10) as lease:
+                    tokens.append(lease.token)
+                world.start(index, offset_ms=60_000 * minute)
+                await world.serving()
+            await kv.put("lock-tokens", counter)
+            await Backup(kv, file, 1.0, can_restart=True).run(require_snapshot=True)
+
+    run(world, main())
+    return tokens, file.getvalue()
+
+
+def claim_increase(earlier: list[int], later: list[int]) -> None:
+    claim(earlier[0] < later[0] and max(earlier[1:]) < min(later[1:]), f"the tokens {later} follow {earlier}")
+
+
+def a_second_restore_of_a_backup_issues_greater_tokens() -> None:
+    first, _ = use_restored(backup(), minute=1)
+    second, _ = use_restored(backup(), minute=2)
+    claim_increase(first, second)
+    assert max(second) < 2**53
+
+
+def a_restore_of_an_older_backup_issues_greater_tokens() -> None:
+    """The newer backup is of a restored cluster, so its counter is already close to the time."""
+    _, newer = use_restored(backup(), minute=1)
+    claim_increase(use_restored(newer, minute=2)[0], use_restored(backup(), minute=3)[0])
+
+
+def a_counter_above_the_time_still_increases_with_each_restore() -> None:
+    _, raised = use_restored(backup(), minute=1, counter=2**56)
+    claim_increase(use_restored(raised, minute=2)[0], use_restored(raised, minute=3)[0])
+
+
+def test_a_power_cut_as_the_founders_begin_to_serve_does_not_lose_the_time_of_the_restore() -> None:
+    async def main(world: SimWorld) -> None:
+        await world.serving()
+        for host in world.hosts:
+            world.crash(host.index)
+            del host.disk.rows[row_codec.meta_key("restored-at")]
+            host.disk.keys = sorted(host.disk.rows)
+        for host in world.hosts:
+            world.start(host.index, offset_ms=LATER_MS)
+        await world.serving()
+        async with kvclient.connect(world.addresses) as kv, kv.lock("job", ttl=10) as lease:
+            assert lease.token / 1000 == pytest.approx(world.hosts[0].node.clock.wall_ms(), abs=5000)
+
+    restored(main, [backup()] * 3)
+
+
 CASES = [
+    Case("R259", a_second_restore_of_a_backup_issues_greater_tokens, mutants.tokens_ignore_the_time_of_the_restore),
+    Case("R259", a_restore_of_an_older_backup_issues_greater_tokens, mutants.restore_skips_tokens_beyond_the_time),
+    Case(
+        "R259", a_counter_above_the_time_still_increases_with_each_restore, mutants.tokens_lose_their_lead_in_a_restore
+    ),
     Case("R90, R146", every_kind_of_value_is_restored_and_can_be_changed, mutants.restore_keeps_fencing_tokens),
     Case(
         "R146",

@@ -60,7 +60,7 @@ def backup(value: str = "saved") -> bytes:
     return file.getvalue()
 
 
-def start_from(world: SimWorld, index: int, content: bytes | None) -> None:
+def start_from(world: SimWorld, index: int, content: bytes | None, later_ms: int = LATER_MS) -> None:
     """Start a stopped node on a new disk, which is built from the backup `content` unless that is None."""
     host = world.hosts[index]
     if host.has_run:
@@ -70,4 +70,4 @@ def start_from(world: SimWorld, index: int, content: bytes | None) -> None:
         for batch in state.batches(BytesIO(content)):
             host.disk.rows.update(row for replicas, rows in batch.items() if replicas >> index & 1 for row in rows)
         host.disk.keys = sorted(host.disk.rows)
-    world.start(index, offset_ms=LATER_MS)
+    world.start(index, offset_ms=later_ms)

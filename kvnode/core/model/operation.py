@@ -25,11 +25,11 @@ class Edit(ValueObject):
 
     __slots__ = (
         "amount", "check", "content", "crdt_op", "expires_at_ms", "keeps_content", "keeps_expiry", "least", "most",
-        "never_lowers", "only_checks", "version",
+        "never_lowers", "only_checks", "restored_ms", "version",
     )  # fmt: skip
     __match_args__: ClassVar[tuple[str, ...]] = (
         "check", "version", "content", "expires_at_ms", "amount", "least", "crdt_op", "only_checks", "never_lowers",
-        "most", "keeps_content", "keeps_expiry",
+        "most", "keeps_content", "keeps_expiry", "restored_ms",
     )  # fmt: skip
 
     def __init__(
@@ -46,6 +46,7 @@ class Edit(ValueObject):
         most: int = INTEGER_MAX,
         keeps_content: bool = False,
         keeps_expiry: bool = False,
+        restored_ms: int = 0,
     ) -> None:
         self.check = check
         """The precondition: one of the CHECK constants of `client_messages`."""
@@ -70,6 +71,8 @@ class Edit(ValueObject):
         """Whether the step changes only the expiry, and fails if the key does not exist (R106)."""
         self.keeps_expiry = keeps_expiry or amount is not None
         """Whether an existing key keeps its expiry time, so `expires_at_ms` applies only to a new key (R72, R106)."""
+        self.restored_ms = restored_ms
+        """For an add to a fencing token counter, the time of the cluster's restore, or 0 if there was none (R259)."""
 
     @property
     def is_blind(self) -> bool:

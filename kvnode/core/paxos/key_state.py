@@ -18,11 +18,13 @@ from kvclient.wire.values import (
     body_content,
     body_is_absent,
     body_pack,
+    body_times,
     body_version,
 )
 from kvnode.core.marks import mark
 from kvnode.core.model import crdt, dedup
 from kvnode.core.model.dedup import NO_VERSION_PADDED, DedupTable
+from kvnode.core.model.fencing_tokens import counter_after_restore
 from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT, Edit
 from kvnode.core.model.record import Record, expiry_ms
@@ -161,7 +163,8 @@ class WorkingState:
         if (op := steps[0].crdt_op) is not None:
             return self._merge(steps[0], op, created_at_ms)
         self.work_bytes += _EDIT_WORK_BYTES * len(steps)
-        content = self.content
+        restored_ms = steps[0].restored_ms
+        content = self._restored_counter(restored_ms, created_at_ms) if restored_ms else self.content
         changed = False
         total = None
         expires_at_ms = expiry_ms(self.body) if content else 0
@@ -197,6 +200,16 @@ class WorkingState:
         else:
             self.set(content, expires_at_ms, created_at_ms)
         return (dedup.APPLIED, self.version) if total is None else (dedup.ADDED, with_sum(self.version, total))
+
+    def _restored_counter(self, restored_ms: int, issued_ms: int) -> bytes:
+        """Return the content of a fencing token counter, raised above the tokens that its backup lacks (R259)."""
+        counter = parse_integer(self.content)
+        if counter is None:
+            return self.content
+        _, written_ms = body_times(self.body) if self.content else (0, restored_ms)
+        # If a wrong clock has dated the restore in the future, each add would otherwise skip that distance again.
+        unused_ms = min(restored_ms, issued_ms) - written_ms
+        return integer_content(counter_after_restore(counter, unused_ms, restored_ms))
 
     def _precondition_fails(self, step: Edit, content: bytes) -> bool:
         """Return whether the key fails the check of `step`. `content` is its value after the earlier steps."""

@@ -2,6 +2,7 @@
 
 A backup has the effects of operations, but not their ids. The time is therefore a cutoff for retries, like that of an
 eviction from a deduplication table (R24), but for all keys. Each node stores it and passes it on in its handshakes.
+Fencing tokens continue from it too (R259).
 """
 
 from __future__ import annotations

@@ -179,7 +179,8 @@ class Lifecycle:
         """Start to vote and to serve, if the node is joining and its peers have accepted its identity (R1)."""
         if self.state is NodeState.JOINING and self._identities.may_serve:
             self.state = NodeState.SERVING
-            if self._identities.restored_from and not self._identities.has_served and self._view.epoch == EPOCH:
+            # This includes a node that has served, because a power cut may have come before the time was on its disk.
+            if self._identities.restored_from and self._view.epoch == EPOCH:
                 self._restore_time.on_founded(self._rpcs.peers.offsets_ms())
             self._identities.has_served = True
             self._handlers.update(self._votes)

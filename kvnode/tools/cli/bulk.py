@@ -197,8 +197,8 @@ def restore(
 
     FILE may be a pipe, or "-" for stdin. It is then copied to TMPDIR, because it is verified before the first write.
 
-    The lock-tokens key of each store is increased by 2^32, so that fencing tokens issued after the backup are never
-    reused.
+    The lock-tokens key of each store is raised to the time in microseconds, so that no fencing token is issued twice,
+    even if you restore the same backup again.
 
     With --store, the cluster may be in use. Only the missing keys of that store are created, including those that were
     deleted on purpose since the backup. No key is deleted, locks are skipped, and no fencing token is lowered.

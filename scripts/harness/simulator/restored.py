@@ -30,6 +30,7 @@ from kvnode.testing.simulation.world import SimHost
 from kvnode.tools.bulk import jsonl
 from kvnode.tools.bulk.backup import archive
 from kvnode.tools.bulk.restore.restored_state import RestoredState
+from kvnode.tools.bulk.restore.tokens import TOKENS_SKIPPED
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.nemesis import Nemesis
 from scripts.harness.simulator.scenario import Scenario
@@ -41,8 +42,9 @@ _IDLE_KEYS: Final = ("s90", "s91", "s92", "t90")
 """Restored keys that no client uses before the final reads. A key that starts with "t" has expired."""
 _FOREIGN_KEY: Final = "only in the other backup"
 _AGES_MS: Final = (2, 60_000, 86_400_000)
-_SAVED_TOKEN, _LOST_TOKEN = 7, 1000
-"""The lost cluster's latest fencing token at the time of the backup, and at its end."""
+_SAVED_TOKEN = 7
+_LOST_TOKEN = _SAVED_TOKEN + TOKENS_SKIPPED + 1000
+"""The latest fencing token of the lost cluster, which had been restored from the same backup (R259)."""
 _OFFSETS: Final = (1, 2, 4, -7)
 """By how much the accounts differ from an absent one. No part of them adds up to 0, so any loss changes the total."""
 _MISTAKE_FRACTION: Final = 0.4

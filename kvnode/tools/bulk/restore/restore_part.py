@@ -38,7 +38,7 @@ from kvnode.tools.bulk.importing.checkpoint import Checkpoint, Source
 from kvnode.tools.bulk.importing.importer import EXPIRED, Importer, ImportJob, Report, ttl_of
 from kvnode.tools.bulk.importing.streams import Entry
 from kvnode.tools.bulk.jsonl import Line
-from kvnode.tools.bulk.restore import restore
+from kvnode.tools.bulk.restore import restore, tokens
 from kvnode.tools.bulk.restore.sorted_part import SortedPart
 
 CHANGED = 3
@@ -183,7 +183,7 @@ async def restore_part(
         progress.save_less_often(job.concurrency)
         entries = formats.backup_lines(archive.decompressed(file), importer.LINE_BYTES_MAX).entries
         entries = _without_earlier_others(entries, progress.done, part)
-        restorer = _PartRestorer(job, kv, progress, entries, part, summary.stores[name].lock_tokens)
+        restorer = _PartRestorer(job, kv, progress, entries, part, summary)
         progress.save()
         report = await restorer.run("restore")
         # A store that the restore has declared gets its budget last, so that no restored key is refused or evicted.
@@ -207,7 +207,7 @@ async def restore_selected(
     summary, is_new = await prepare(kv, target, summary, part)
     if is_new:  # no checkpoint would tell a second run that the budget is still to be set
         await declare.set_budgets(kv, target, summary, [part.destination])
-    restorer = _SelectionRestorer(job, kv, saved, part, summary.stores[part.destination].lock_tokens)
+    restorer = _SelectionRestorer(job, kv, saved, part, summary)
     await restorer.replicas.connect()
     report = await restorer.run("restore")
     warn_of_missed(restorer.replicas)
@@ -264,13 +264,14 @@ class _PartRestorer(Importer):
         progress: Checkpoint,
         entries: Iterator[Entry],
         part: Part,
-        lock_tokens: int | None,
+        summary: Summary,
     ) -> None:
         super().__init__(job, kv, progress, formats.Input(entries))
         self._seen = None  # a backup has each key once
         self.counts: Counter[str] = Counter()
         self._part = part
-        self._lock_tokens = lock_tokens
+        self._summary = summary
+        self._lock_tokens = summary.stores[part.destination].lock_tokens
         self._is_resumed = progress.is_loaded
         self._skipped = 0
 
@@ -359,8 +360,9 @@ class _PartRestorer(Importer):
         The counter gets the same value as in a full restore, far above `saved`. Return "created", "replaced" or "kept".
         """
         outcome = counter_outcome(current, saved)
-        if outcome != "kept" and (amount := saved + restore.TOKENS_SKIPPED - (current.value if current else 0)) > 0:
-            await self._retried(lambda left_s: store.add(TOKENS, amount, timeout=left_s))
+        if outcome != "kept":  # a put never lowers this key (R81), so it is safe to repeat
+            counter = tokens.raised(self._summary, self._part.destination, self._cluster_time_ms())
+            await self._retried(lambda left_s: store.put(TOKENS, counter, ttl="never", timeout=left_s))
         return outcome
 
     def _read(self, store: Store, key: str, left_s: float) -> Awaitable[Item | None]:
@@ -373,7 +375,7 @@ class _PartRestorer(Importer):
 class _SelectionRestorer(_PartRestorer):
     """Restores the selected keys by compare-and-swap. It needs no checkpoint, because a second run finds them equal."""
 
-    def __init__(self, job: ImportJob, kv: Kv, saved: SortedPart, part: Part, lock_tokens: int | None) -> None:
+    def __init__(self, job: ImportJob, kv: Kv, saved: SortedPart, part: Part, summary: Summary) -> None:
         selected = enumerate(saved.selected(), 1)
         entries = (Entry(number, line, partial(jsonl.parse, raw)) for number, (line, raw) in selected)
         super().__init__(
@@ -382,7 +384,7 @@ class _SelectionRestorer(_PartRestorer):
             Checkpoint(None, Source(digest="", lines=0, store="", consistency=job.consistency, nodes={})),
             entries,
             part,
-            lock_tokens,
+            summary,
         )
         self._saved = saved
         self.replicas = Partitions(kv).all_replicas(part.destination, job.timeout)

@@ -36,8 +36,9 @@ from kvnode.server.cluster.view import EPOCH, View, initial_epoch
 from kvnode.server.storage import row_codec
 from kvnode.tools.bulk import jsonl
 from kvnode.tools.bulk.backup import archive, declare
-from kvnode.tools.bulk.backup.archive import Summary, Tally
-from kvnode.tools.bulk.restore.restore import line_values, raised_tokens
+from kvnode.tools.bulk.backup.archive import Summary
+from kvnode.tools.bulk.restore import tokens
+from kvnode.tools.bulk.restore.restore import line_values
 
 _BATCH_BYTES = 1 << 20
 """Lines are read, and their rows written, in batches of this size. A longer line is a batch of its own."""
@@ -154,8 +155,7 @@ class RestoredState:
         """
         self._config = config
         self._summary = summary
-        taken_at = summary.snapshot_at or summary.until
-        self.time_ms = max(1, (taken_at.replace(tzinfo=taken_at.tzinfo or UTC) - _UNIX_EPOCH) // _MS)
+        self.time_ms = tokens.backup_time_ms(summary)
         """When the backup was taken, in Unix milliseconds. Restored ballots and versions are dated just before it."""
         self._timestamp = timestamp_from_ms(self.time_ms) - (1 << 15)
         """The hybrid logical clock timestamp of all restored rows.
@@ -171,6 +171,9 @@ class RestoredState:
             summary, cluster=""
         )  # the digests that nodes have stored do not cover the name
         compared = [unnamed, pack_ring(self.epoch.ring), self.epoch.stores.tables]
+        # Release 0.12 always skips the full amount. A node with such rows must not vote beside one with other rows.
+        if any(tokens.is_capped(summary, name) for name in summary.stores):
+            compared.append(TOKENS)
         self.digest = hashlib.sha256(msgspec.msgpack.encode(compared, order="sorted")).hexdigest()[:16]
         """A hash of the backup, the ring and the store settings.
 
@@ -227,7 +230,7 @@ class RestoredState:
     def _first_batch(self) -> Batch:
         """Return the rows that a restore generates itself: the nodes' metadata and the fencing token counters.
 
-        Every non-CRDT store gets a counter above its backed-up value, so that no lock token is reused (R90).
+        Every non-CRDT store gets a counter above its backed-up value, which the nodes raise further (R259).
         """
         meta = {epochs.META: self.epoch.pack(), identity.RESTORED_META: self.digest.encode()}
         keys = {row_codec.meta_key(name): value for name, value in meta.items()}
@@ -236,8 +239,8 @@ class RestoredState:
         after_lines = self._summary.keys + 2  # the lines of the keys follow the header, and number their ballots
         for number, name in enumerate(sorted({*self.epoch.stores.tables, *self._summary.stores}), after_lines):
             if self._view.of_partition(name, 0).store.type == StoreConfig.type:
-                tokens = integer_content(raised_tokens(self._summary.stores.get(name, Tally(""))))
-                self._add(batch, Entry(name, TOKENS, [tokens], 0, self.time_ms), number)
+                counter = integer_content(tokens.skipped(self._summary, name))
+                self._add(batch, Entry(name, TOKENS, [counter], 0, self.time_ms), number)
         return batch
 
     def _add(self, batch: Batch, entry: Entry, number: int) -> None:

@@ -696,7 +696,7 @@ MUTANTS: Final = (
     Mutant(restores.restored_ballots_follow_the_local_clock, "R146", "replicas start with other records", 5, RESTORED),
     Mutant(restores.restore_omits_keys_that_have_expired_locally, "R146", "a replica lacks a record", 5, RESTORED),
     Mutant(restores.restored_keys_share_a_ballot, "R146", "two keys have one ETag", 5, RESTORED),
-    Mutant(restores.restore_keeps_fencing_tokens, "R90, R146", "a token is reused", 10, replace(RESTORED, locks=1)),
+    Mutant(restores.tokens_ignore_the_time_of_the_restore, "R259", "a token is reused", 10, replace(RESTORED, locks=1)),
     Mutant(restores.restore_keeps_only_the_newest_sibling, "R146", LOST, 10, RESTORED_CRDTS),
     Mutant(restores.founders_do_not_compare_backups, "R147", "a node votes without the backup", 30, RESTORED),
     Mutant(restores.founder_without_a_backup_is_accepted, "R147", "a node votes without the backup", 60, RESTORED),

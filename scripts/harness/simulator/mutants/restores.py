@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from kvclient.wire.handshake import Greeting
+from kvnode.core.paxos import key_state
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.node.handshakes import Handshakes
 from kvnode.server.storage.data_dir import DataDirectory, read_identity
-from kvnode.tools.bulk.restore import restore, restore_directories, restored_state
+from kvnode.tools.bulk.restore import restore, restore_directories, restored_state, tokens
 from kvnode.tools.bulk.restore.restored_state import RestoredState
 from scripts.harness.simulator.patching import Patcher
 
@@ -59,7 +60,21 @@ def restored_ballots_follow_the_local_clock(patch: Patcher) -> None:
 
 
 def restore_keeps_fencing_tokens(patch: Patcher) -> None:
-    patch.setattr(restored_state, "raised_tokens", lambda tally: tally.lock_tokens or 0)
+    patch.setattr(tokens, "TOKENS_SKIPPED", 0)
+
+
+def tokens_ignore_the_time_of_the_restore(patch: Patcher) -> None:
+    patch.setattr(key_state, "counter_after_restore", lambda counter, unused_ms, restored_ms: counter)
+
+
+def tokens_lose_their_lead_in_a_restore(patch: Patcher) -> None:
+    """A counter that is above the time continues from the same value after each restore."""
+    raised = key_state.counter_after_restore
+    patch.setattr(key_state, "counter_after_restore", lambda counter, _, restored_ms: raised(counter, 0, restored_ms))
+
+
+def restore_skips_tokens_beyond_the_time(patch: Patcher) -> None:
+    patch.setattr(tokens, "skipped", lambda summary, store: tokens._saved(summary, store) + tokens.TOKENS_SKIPPED)
 
 
 def directory_is_finished_before_its_rows(patch: Patcher) -> None:

@@ -151,7 +151,9 @@ async def test_restoring_a_line_twice_applies_it_once(kv: kvclient.Kv, new: Any,
     assert (await restored(new, file)).written == 5
     copy = await new.connect()
     assert (await copy.store("siblings").get("cart", r=3)).siblings == [1, 2, 3]
-    assert await take_backup(copy, file) == before | {"lock-tokens": str(2**32 + 5)}
+    counter = (await copy.get("lock-tokens", consistency="strong")).value
+    assert counter == pytest.approx(1000 * new.now_ms(), abs=60e6)
+    assert await take_backup(copy, file) == before | {"lock-tokens": str(counter)}
     assert not journal.exists()
 
 

@@ -176,7 +176,7 @@ async def test_a_counter_below_that_of_the_backup_is_raised_beyond_it(
     if drawn:
         await other.add("lock-tokens", drawn)
     assert (await restored(new, file, "default")).counts == {outcome: 1}
-    assert await values(other) == {"lock-tokens": 5 + 2**32}
+    assert await values(other) == {"lock-tokens": pytest.approx(1000 * new.now_ms(), abs=60e6)}
 
 
 @pytest.mark.slow

@@ -209,7 +209,8 @@ async def test_crdts_are_joined_and_the_result_restores(tmp_path: Path) -> None:
             await copy.store(store).get(key, consistency="strong")  # type: ignore[misc]
             for store, key in (("counter", "n"), ("set", "s"), ("siblings", "c"), ("default", "lock-tokens"))
         ]
-        assert [sorted(item.siblings) for item in found] == [[7], [["0", "1"]], [0, 1], [7 + 2**32]]
+        counter = pytest.approx(1000 * new.now_ms(), abs=60e6)
+        assert [sorted(item.siblings) for item in found] == [[7], [["0", "1"]], [0, 1], [counter]]
     finally:
         await old.close()
         await new.close()
