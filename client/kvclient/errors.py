@@ -132,7 +132,11 @@ class DeadlineExceeded(KvError):
 
 
 class ClockSkew(KvError):
-    """The node rejected a write because its clock differs too much from the other nodes' clocks. It was not applied."""
+    """The node rejected a write because of the nodes' clocks. It was not applied.
+
+    Either its clock differs too much from the others, or most clocks have just jumped forward, which would end the
+    write's TTL early.
+    """
 
     code = codes.CLOCK_SKEW
     retryable = True

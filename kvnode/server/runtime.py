@@ -15,6 +15,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+LARGE_STEP_MS: Final = 15 * 60_000
+"""A smaller forward step of the clocks is followed at once (R235). After a mistake, they catch up within 2.5 hours."""
+
 _time_ns: Final = time.time_ns
 
 

@@ -27,6 +27,7 @@ from kvclient.store.base import TOTAL_TIMEOUT_S_MAX, StoreBase
 from kvclient.wire.client_messages import (
     PUT,
 )
+from kvclient.wire.write_flags import KEEP_ALIVE
 
 
 class LeaseCalls(StoreBase[V]):
@@ -93,7 +94,9 @@ class LeaseCalls(StoreBase[V]):
         self._require_values("keep_alive", key)
         ttl_s = parse_ttl_s(ttl, TOTAL_TIMEOUT_S_MAX)
         w = self._defaults.plans.strong_w
-        put = Mutation(name, PUT, content=self._defaults.encode(value), ttl_ms=parse_ttl_ms(ttl_s), w=w)
+        put = Mutation(
+            name, PUT, etag=KEEP_ALIVE, content=self._defaults.encode(value), ttl_ms=parse_ttl_ms(ttl_s), w=w
+        )
         timeout_s = min(ttl_s, self._defaults.timeout_s)
         return AsyncKeepAlive(partial(keep_alive.hold, self._context, self._seen, key, put, timeout_s))
 

@@ -11,6 +11,7 @@ that is ahead also does lasting harm, because its promises and timestamps persis
   reachable it keeps doing so, because being behind is harmless and being ahead is not.
 - **A large jump must also last.** Clocks that share a time server are wrong together, and following them cannot be
   undone. A node that has just started, or whose machine has slept, has no better time and does not wait (R235).
+  Meanwhile, `TtlGate` refuses the TTLs that the step would cut short (R260).
 - **Time never falls below the majority time**, the latest time that a majority of clocks has reached. If those clocks
   are set back, time continues from there at `_PACE` times real speed until they catch up. Nodes exchange the majority
   time in heartbeats and store it on disk, so it also binds nodes that were down, and survives restarts. A node whose
@@ -28,11 +29,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from math import inf
 from statistics import median
 from typing import Final
 
 from kvclient.wire.values import TIME_STEP_MS
-from kvnode.server.runtime import Clock
+from kvnode.server.runtime import LARGE_STEP_MS, Clock
 
 _PACE: Final = 0.9
 """Speed of cluster time, as a fraction of real time, after the wall clocks were set back.
@@ -40,10 +42,10 @@ _PACE: Final = 0.9
 Cluster time never goes back, so it runs slowly until the clocks catch up. A two-hour correction takes twenty hours.
 Meanwhile, timeouts and TTLs last at most a ninth longer.
 """
-_LARGE_STEP_MS: Final = 15 * 60_000
-"""A smaller forward step is followed at once. If it was a mistake, the clocks catch up within two and a half hours."""
 _LARGE_STEP_DELAY_S: Final = 30.0
-"""How long a larger step must last. It is short, because a real correction shortens the TTLs that begin meanwhile."""
+"""How long a large step must last. It is short, because writes with a longer TTL are refused meanwhile (R260)."""
+_DOUBT_S: Final = 2.0
+"""The longest wait for the other nodes' clocks after a large jump of one clock."""
 
 _log: Final = logging.getLogger("kvnode")
 
@@ -84,6 +86,13 @@ class ClusterClock:
         """When a large step may be followed, or None if none is pending. A node that starts may follow one at once."""
         self._lead_ms = max(self._anchor_ms, self._majority_ms) - self._anchor_s * 1000
         """Cluster time minus monotonic time, at the latest `take_step`."""
+        self._machine_lead_ms = self._anchor_ms - self._anchor_s * 1000
+        """The machine's wall clock minus monotonic time, at the latest `_evaluate`."""
+        self._has_jumped = False
+        self._is_step_pending = False
+        self._doubt_until_s = self._near_step_until_s = -inf
+        self.skipped_ms = 0
+        """A time in the middle of the latest large step, or 0. Any earlier time was read before that step."""
         self.ahead_ms = 0
         """How far cluster time is ahead of the wall clocks; normally 0.
 
@@ -112,8 +121,43 @@ class ClusterClock:
         """Return whether cluster time has stepped forward since the previous call."""
         now_s = self.monotonic_s()
         before_ms = self._lead_ms
-        self._lead_ms = self.wall_ms() - now_s * 1000
-        return self._lead_ms - before_ms > TIME_STEP_MS
+        now_ms = self.wall_ms()
+        self._lead_ms = now_ms - now_s * 1000
+        step_ms = self._lead_ms - before_ms
+        if step_ms > LARGE_STEP_MS - self._jump_ms_max:
+            self.skipped_ms = now_ms - int(step_ms / 2)
+            self._near_step_until_s = now_s + _LARGE_STEP_DELAY_S
+        return step_ms > TIME_STEP_MS
+
+    def take_jump(self) -> bool:
+        """Return whether the machine's clock has made a large jump, in either direction, since the previous call."""
+        has_jumped, self._has_jumped = self._has_jumped, False
+        return has_jumped
+
+    def begin_doubt(self) -> None:
+        """Note that a node's clock has made a large jump, so that the known offsets may hide a pending step (R260)."""
+        self._doubt_until_s = self.monotonic_s() + _DOUBT_S
+        self._near_step_until_s = max(self._near_step_until_s, self._doubt_until_s)
+
+    def end_doubt(self) -> None:
+        """Note that `on_offsets` has had offsets that were measured after the jump."""
+        self._doubt_until_s = -inf
+
+    def is_in_doubt(self) -> bool:
+        """Return whether it is not yet known if most clocks have made the jump that one of them has."""
+        return self.monotonic_s() < self._doubt_until_s
+
+    def is_near_step(self) -> bool:
+        """Return whether a large step may be pending, or has just been taken. Nearly always, the answer is no."""
+        self.wall_ms()  # this notices a jump of the machine's clock before the next tick would
+        return self.monotonic_s() < self._near_step_until_s
+
+    def until_step_ms(self) -> int | None:
+        """Return how long it is until cluster time follows a large step of most clocks, or None if none is pending."""
+        due_s = self._large_step_due_s
+        if due_s is None or not self._is_step_pending:
+            return None
+        return max(0, int(1000 * (due_s - self.monotonic_s())))
 
     def learn(self, majority_time_ms: int) -> None:
         """Advance the local majority time to the value that another node reports, if that value is later.
@@ -158,10 +202,13 @@ class ClusterClock:
         if not (has_majority or is_outvoted):
             # Each sample counts with its latest possible time, so that a slow round trip sets no clock back.
             self._use_earliest(min((offset_ms + error_ms for offset_ms, error_ms in offsets_ms), default=0))
+            # This node cannot confirm a pending step now, so it must not refuse TTLs for longer than the usual wait.
+            self._is_step_pending = bool(self.until_step_ms())
             return
         step_ms = float(own_ms if is_confirmed else middle_ms)
-        if self._delays(step_ms - (slept_s - self._counted_sleep_s) * 1000, now_s):
-            pass  # time runs on from before the step
+        self._is_step_pending = self._delays(step_ms - (slept_s - self._counted_sleep_s) * 1000, now_s)
+        if self._is_step_pending:  # time runs on from before the step
+            self._near_step_until_s = now_s + _LARGE_STEP_DELAY_S
         elif is_confirmed:
             self._counted_sleep_s = slept_s
             if not self._follows:
@@ -185,12 +232,13 @@ class ClusterClock:
 
     def _delays(self, step_ms: float, now_s: float) -> bool:
         """Return whether to wait before following a majority of clocks that is `step_ms` ahead (R235)."""
-        if step_ms > _LARGE_STEP_MS:
+        if step_ms > LARGE_STEP_MS:
             due_s = self._large_step_due_s
             if due_s is None:
                 self._large_step_due_s = due_s = now_s + _LARGE_STEP_DELAY_S
                 _log.warning(
-                    "most clocks jumped forward by %d s; cluster time will follow in %d s unless they are set back",
+                    "most clocks jumped forward by %d s; cluster time will follow in %d s unless they are set back."
+                    " Until then, writes with a longer TTL are refused",
                     step_ms / 1000,
                     _LARGE_STEP_DELAY_S,
                 )
@@ -230,6 +278,7 @@ class ClusterClock:
         """
         now_s = self.monotonic_s()
         now_ms = self._wall_ms()
+        self._note_jump(now_ms - now_s * 1000)
         expected_ms = self._expected_ms(now_s)
         jump_ms = now_ms - expected_ms
         # Promises and timestamps from the future would persist after the clock has been corrected.
@@ -256,6 +305,12 @@ class ClusterClock:
         else:
             self._from_ms = self._until_ms = 0
         return int(max(expected_ms, majority_time_ms))
+
+    def _note_jump(self, machine_lead_ms: float) -> None:
+        if abs(machine_lead_ms - self._machine_lead_ms) > LARGE_STEP_MS:
+            self._has_jumped = True
+            self.begin_doubt()
+        self._machine_lead_ms = machine_lead_ms
 
     def _expected_ms(self, now_s: float) -> float:
         return self._anchor_ms + (now_s - self._anchor_s) * 1000

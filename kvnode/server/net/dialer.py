@@ -40,7 +40,7 @@ from kvnode.server.messages import HeartbeatReply, Hello, Message, MessageError,
 from kvnode.server.net.connection import PeerHandler, SocketLink
 from kvnode.server.net.listener import greeting_check
 from kvnode.server.net.timeouts import LinkTicker
-from kvnode.server.runtime import Runtime, TimerHandle
+from kvnode.server.runtime import LARGE_STEP_MS, Runtime, TimerHandle
 
 _SAMPLES: Final = 5
 _EXACT_RTT_FRACTION: Final = 0.25
@@ -66,6 +66,7 @@ class _Peer:
     """Connection state and clock samples for one peer."""
 
     __slots__ = (
+        "asked_ns",
         "attempt",
         "certificate",
         "connection",
@@ -75,6 +76,7 @@ class _Peer:
         "is_gone",
         "is_stale",
         "last_error",
+        "latest_ms",
         "median_ms",
         "port",
         "rough_ms",
@@ -96,6 +98,10 @@ class _Peer:
         self.last_error = ""
         self.samples_ms: deque[float] = deque(maxlen=_SAMPLES)
         """Recent samples of the peer's wall clock minus the local monotonic clock."""
+        self.latest_ms = 0.0
+        """The latest sample of the peer's clock, exact or not."""
+        self.asked_ns: int | None = None
+        """When `measure_clock` sent its heartbeat, until the peer has answered that or a later one."""
         self.median_ms = 0.0
         """The median of the peer's recent clock samples (`samples_ms`). It is cached because every tick reads it."""
         self.rough_ms: deque[tuple[float, float]] = deque(maxlen=_SAMPLES)
@@ -118,6 +124,19 @@ class _Peer:
         """Whether certificates have changed since `connection` was opened."""
         self.successor: SocketLink | None = None
         """The link being opened to replace `connection`."""
+
+    def add_sample(self, ahead_ms: float, rtt_ms: float, exact_rtt_ms_max: float) -> None:
+        """Record that the peer's wall clock was `ahead_ms` ahead of the local monotonic clock."""
+        if abs(ahead_ms - self.latest_ms) > LARGE_STEP_MS:  # the older samples would hide the jump for seconds (R260)
+            self.samples_ms.clear()
+            self.rough_ms.clear()
+        self.latest_ms = ahead_ms
+        if rtt_ms <= exact_rtt_ms_max:
+            self.samples_ms.append(ahead_ms)
+            self.median_ms = median(self.samples_ms)
+            self.rough_ms.clear()
+        else:  # a slow reply (pause, load or distance) may be off by half its round trip
+            self.rough_ms.append((ahead_ms, rtt_ms / 2))
 
 
 class Dialer:
@@ -225,6 +244,16 @@ class Dialer:
             return None
         return round(ahead_ms + clock.monotonic_s() * 1e3 - clock.wall_ms()), error_ms
 
+    def measure_clock(self, index: int) -> None:
+        """Send node `index` a heartbeat now, if it is connected, because a clock has jumped (R260)."""
+        if index < len(self.links) and (link := self.links[index]) is not None:
+            self._ping(link)
+            self._peers[index].asked_ns = link.pinged_ns
+
+    def awaits_clock(self, index: int) -> bool:
+        """Return whether node `index` is connected, and has yet to answer `measure_clock`."""
+        return index < len(self.links) and self.links[index] is not None and self._peers[index].asked_ns is not None
+
     def rtt_ms(self, index: int) -> float | None:
         """Return the latest round-trip time to node `index` in milliseconds, or None if it is unmeasured."""
         return self._peers[index].rtt_ms
@@ -327,12 +356,9 @@ class Dialer:
         peer.rtt_ms = rtt_s * 1e3
         peer.failures = 0
         ahead_ms = reply.time_ms - (now_s * 1e3 - peer.rtt_ms / 2)
-        if peer.rtt_ms <= _EXACT_RTT_FRACTION * self._limits.max_offset_ms:
-            peer.samples_ms.append(ahead_ms)
-            peer.median_ms = median(peer.samples_ms)
-            peer.rough_ms.clear()
-        else:  # a slow reply (pause, load or distance) may be off by half its round trip
-            peer.rough_ms.append((ahead_ms, peer.rtt_ms / 2))
+        peer.add_sample(ahead_ms, peer.rtt_ms, _EXACT_RTT_FRACTION * self._limits.max_offset_ms)
+        if peer.asked_ns is not None and reply.sent_ns >= peer.asked_ns:
+            peer.asked_ns = None
         if not link.is_open:
             return
         if link is peer.successor and peer.connection is not None and peer.connection.is_open:

@@ -23,6 +23,7 @@ from kvnode.core.model.intents import Intent
 from kvnode.core.model.version import BallotIssuer
 from kvnode.server import messages as m
 from kvnode.server.cluster import peers
+from kvnode.server.cluster.clock_jumps import ClockJumps
 from kvnode.server.cluster.cluster_time import ClusterClock
 from kvnode.server.cluster.epochs import Epochs, epoch_at_start
 from kvnode.server.cluster.file_watch import FileWatch
@@ -60,6 +61,7 @@ from kvnode.server.coordinator.scan import Scans
 from kvnode.server.coordinator.scheduling.backlog import Backlog
 from kvnode.server.coordinator.scheduling.fair_queue import FairQueue
 from kvnode.server.coordinator.scheduling.purge_gate import PurgeGate
+from kvnode.server.coordinator.scheduling.ttl_gate import TtlGate
 from kvnode.server.coordinator.scheduling.window import Windows
 from kvnode.server.coordinator.snapshots import Snapshots
 from kvnode.server.coordinator.status_reply import StatusReplies
@@ -159,6 +161,7 @@ class Node:
         self.statistics = Statistics(clock)
         self._table: dict[type[Message], Callable[[Any, Any], None]] = {}
         self._build_network(dialled)
+        self._clock_jumps = ClockJumps(clock, self.peers, self.dialer)
         self._build_components(identity, since)
         self.store_file = StoreFile(self.rpcs, self.background.store_changes, engine, clock, saved, self._on_own_stores)
         self.store_file.load(store_tables.to_tables(config.stores))
@@ -362,6 +365,7 @@ class Node:
             backlog=backlog,
             windows=self.windows,
             purge_gate=self.purge_gate,
+            ttl_gate=TtlGate(rpcs, registers, self.clock, limits),
             statistics=statistics,
             runtime=runtime,
             limits=limits,
@@ -402,6 +406,7 @@ class Node:
             **self.health.handlers(),
             **self.catch_up.handlers(),
             **self._readiness.handlers(),
+            **self._clock_jumps.handlers(),
             m.Forward: self._on_forward,
             **dict.fromkeys((m.Chunk, m.ChunkAck), self.peers.on_chunk),
             **dict.fromkeys(get_args(ReplyMessage), self.rpcs.on_reply),
@@ -491,6 +496,7 @@ class Node:
         if state is not _SERVING:
             self.lifecycle.check_left()
         self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
+        self._clock_jumps.tick()
         if self.clock.take_step():  # leases may have expired, and their holders count on their own clocks (R234)
             self.clients.announce_health()
         self.runtime.timers.call_later(TICK_S, self._tick)

@@ -10,7 +10,9 @@ from collections.abc import Callable
 from typing import Any
 
 from kvclient.wire.values import NO_BALLOT
+from kvnode.server.cluster.clock_jumps import ClockJumps
 from kvnode.server.cluster.cluster_time import ClusterClock
+from kvnode.server.coordinator.scheduling import ttl_gate
 from kvnode.server.repair.catch_up import CatchUp
 from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.disk_space import DiskSpace
@@ -39,6 +41,30 @@ def time_step_is_not_announced(patch: Patcher) -> None:
 
 def large_time_step_is_followed_at_once(patch: Patcher) -> None:
     patch.setattr(ClusterClock, "_delays", lambda clock, step_ms, now_s: False)
+
+
+def pending_step_refuses_no_ttl(patch: Patcher) -> None:
+    patch.setattr(ClusterClock, "until_step_ms", lambda clock: None)
+
+
+def clock_jump_holds_no_ttl(patch: Patcher) -> None:
+    patch.setattr(ClusterClock, "is_in_doubt", lambda clock: False)
+
+
+def clock_jump_is_not_announced(patch: Patcher) -> None:
+    patch.setattr(ClockJumps, "_on_jumped", lambda jumps, link, message: None)
+
+
+def ttl_may_begin_before_a_step(patch: Patcher) -> None:
+    patch.setattr(ttl_gate, "_start_ms", lambda write, now_ms: now_ms)
+
+
+def pending_step_refuses_locks(patch: Patcher) -> None:
+    patch.setattr(ttl_gate, "is_lock_record", lambda content: False)
+
+
+def pending_step_refuses_heartbeats(patch: Patcher) -> None:
+    patch.setattr(ttl_gate.TtlGate, "_keeps_alive", lambda gate, request, write: False)
 
 
 def cluster_time_follows_clock_jumps(patch: Patcher) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from kvclient.wire.handshake import Greeting
+from kvnode.core.model import fencing_tokens
 from kvnode.core.paxos import key_state
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.node.handshakes import Handshakes
@@ -69,7 +70,7 @@ def tokens_ignore_the_time_of_the_restore(patch: Patcher) -> None:
 
 def tokens_lose_their_lead_in_a_restore(patch: Patcher) -> None:
     """A counter that is above the time continues from the same value after each restore."""
-    raised = key_state.counter_after_restore
+    raised = fencing_tokens.counter_after_restore
     patch.setattr(key_state, "counter_after_restore", lambda counter, _, restored_ms: raised(counter, 0, restored_ms))
 
 
