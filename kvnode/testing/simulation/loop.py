@@ -275,7 +275,8 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def _close_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
         if not self._is_disposed:
-            self.create_task(generator.aclose())
+            # The garbage collector also runs between callbacks, where the context belongs to no process.
+            self.start_task(CURRENT_PROCESS.get(self.kernel), generator.aclose())
 
     def _run_callbacks(self) -> None:
         """Run callbacks until the run is over. This is the simulator's hot loop, so its helpers are inlined."""

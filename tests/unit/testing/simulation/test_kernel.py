@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextvars import Context
 from random import Random
 from typing import Any
 
@@ -159,3 +160,23 @@ def test_unhandled_exception_ends_the_run() -> None:
     with pytest.raises(SimUnhandledError, match="main: ZeroDivisionError") as caught:
         run(bench, asyncio.sleep(1))
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
+
+
+def test_an_async_generator_that_is_collected_between_callbacks_is_closed() -> None:
+    bench = Bench()
+    closed: list[bool] = []
+
+    async def numbers() -> Any:
+        try:
+            yield 1
+        finally:
+            closed.append(True)
+
+    async def main() -> None:
+        generators = [numbers()]
+        await anext(generators[0])
+        Context().run(generators.clear)  # the garbage collector runs outside the context of any process
+        await asyncio.sleep(1)
+
+    run(bench, main())
+    assert closed == [True]
