@@ -82,7 +82,8 @@ class OutcomeUnknown(KvError):
         operation_id: The id to retry with. It is empty for calls that have none: `atomically`, an eventual write such
             as a put with `w=1`, and a default change of a CRDT.
         retryable: False if repeating the call cannot determine the outcome, for example because it is too late and the
-            nodes no longer have a record of the operation.
+            nodes no longer have a record of the operation. Also False if the client was closed; another client can
+            then repeat the call with the operation id.
         reason: The error message without its advice to retry with the operation id. Empty if it has no such advice.
     """
 
@@ -152,8 +153,8 @@ class NotConnected(KvError):
     """No usable node could be reached. The operation was not applied.
 
     This includes a closed client, a peer that is not a node of this cluster, and nodes that are too old for this
-    client. If a lazy client cannot connect for a call with an `operation_id`, the `outcome` is "unknown", because an
-    earlier call may have applied that id.
+    client; `retryable` is then False. If a lazy client cannot connect for a call with an `operation_id`, the `outcome`
+    is "unknown", because an earlier call may have applied that id.
 
     Attributes:
         all_refused: True if connecting failed because every address refused the TCP connection, which usually means
@@ -181,6 +182,13 @@ class ConfigError(KvError, ValueError):
     """A configuration file or value is invalid; the message names it and the remedy. Nothing was started."""
 
     code = "config"
+
+
+def client_closed() -> NotConnected:
+    """Return the error of a call on a closed client. It is not retryable, because a client never opens again."""
+    error = NotConnected("the client is closed: connect again")
+    error.retryable = False
+    return error
 
 
 def advise_without_id(error: KvError, remedy: str) -> KvError:

@@ -19,12 +19,11 @@ from math import inf
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from kvclient import runtime, tasks
-from kvclient.errors import KvError, NotConnected
+from kvclient.errors import KvError, NotConnected, client_closed
 from kvclient.net.routing.outage import Outage
 from kvclient.ops.watches.watch import report_outage
 from kvclient.shutdown import loop_end
 
-CLOSED: Final = "the client is closed: connect again"
 RETRY_S: Final = 1.0
 _TIMEOUT_S_MIN: Final = 0.001
 
@@ -60,7 +59,7 @@ class FirstConnection(Generic[Client]):
         if self.client is not None:
             return self.client
         if self._is_closed:
-            raise NotConnected(CLOSED)
+            raise client_closed()
         outage = self._outage
         loop = asyncio.get_running_loop()
         if self._attempt is None or self._attempt.done():
@@ -74,7 +73,7 @@ class FirstConnection(Generic[Client]):
                 outage.stalls.note_timer(until_s)
             raise outage.fail_fast_error() if wait_left_s <= timeout_s else outage.timeout_error()
         if attempt.cancelled():
-            raise NotConnected(CLOSED)
+            raise client_closed()
         if isinstance(error := attempt.exception(), KvError):
             raise copy(error) from error.__cause__
         return attempt.result()
@@ -128,7 +127,7 @@ async def wait_for_first_connection(connect: Callable[[], Awaitable[Client]]) ->
         try:
             return await connect()
         except NotConnected as error:
-            if str(error) == CLOSED or not error.retryable:
+            if not error.retryable:
                 raise
             if not is_reported:
                 report_outage(error)

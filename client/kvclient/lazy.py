@@ -10,16 +10,15 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import wraps
 from math import inf
 from typing import Any, NoReturn, Self
 
 from kvclient import tasks
-from kvclient.errors import NotConnected
+from kvclient.errors import NotConnected, client_closed
 from kvclient.first_connection import (
-    CLOSED,
     FirstConnection,
     Open,
     limit_s,
@@ -31,7 +30,7 @@ from kvclient.guesses import GuessedMethods
 from kvclient.handle import AsyncOnly, StoreHandle, store_name
 from kvclient.ops.locks.decorators import AsyncKeepAlive
 from kvclient.ops.locks.lock_handle import Lock
-from kvclient.ops.watches.resuming import AsyncResuming
+from kvclient.ops.watches.iterator import AsyncWatch
 from kvclient.options import store_prefix
 from kvclient.store import Store
 from kvclient.store.base import NOT_PICKLED, name_class_after, name_methods_after
@@ -58,10 +57,14 @@ class _Clients:
             return None
         return None if connection is None else connection.client
 
+    def check_open(self) -> None:
+        """Raise NotConnected if the lazy client is closed."""
+        if self._is_closed:
+            raise client_closed()
+
     async def get(self, timeout_s: float) -> Any:
         """Return the client of the running loop, after waiting up to `timeout_s` for it to connect."""
-        if self._is_closed:
-            raise NotConnected(CLOSED)
+        self.check_open()
         process, _ = place = os.getpid(), asyncio.get_running_loop()
         if place not in self._places:
             for ended in [each for each in list(self._places) if each[0] == process and each[1].is_closed()]:
@@ -122,6 +125,7 @@ class LazyStore(StoreHandle, GuessedMethods):
         if name.startswith("_") or not hasattr(Store, name):
             return object.__getattribute__(self, name)  # raises the original error again, which may have a hint
         if (kv := self._clients.connected()) is None:
+            self._clients.check_open()
             raise NotConnected(f"{name} is not available before a lazy client has connected: `await kv` first")
         return getattr(self._of(kv), name)
 
@@ -151,18 +155,9 @@ class LazyStore(StoreHandle, GuessedMethods):
         return AsyncKeepAlive(lambda: self._enter("keep_alive", *arguments, **options))
 
     @wraps(Store.watch)
-    def watch(self, /, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+    def watch(self, /, *arguments: Any, **options: Any) -> AsyncGenerator[Any, None]:
         """Return a watch that connects when it is first iterated."""
-        watch = None
-
-        async def states() -> AsyncIterator[Any]:
-            nonlocal watch
-            if watch is None:
-                watch = (await self._real(options)).watch(*arguments, **options)
-            async for item in watch:
-                yield item
-
-        return AsyncResuming(states)
+        return _LazyWatch(lambda: self._real(options), lambda store: store.watch(*arguments, **options))
 
     def watch_prefix(self, *arguments: Any, **options: Any) -> _LazyPrefixWatch:
         """Return a prefix watch that connects when it is first iterated."""
@@ -174,25 +169,28 @@ class LazyStore(StoreHandle, GuessedMethods):
             yield entered
 
 
-class _LazyPrefixWatch:
-    """A proxy for a `PrefixWatch`. It is not a generator, because iteration must be able to continue after an error."""
+class _LazyWatch(AsyncWatch[Any]):
+    """A proxy for a watch. At its first iteration, it awaits `store()`, and passes the result to `start`."""
 
     def __init__(self, store: Callable[[], Awaitable[Any]], start: Callable[[Any], Any]) -> None:
-        self._store = store
-        self._start = start
-        self._watch: Any = None
+        started: list[Any] = []  # `step` must not refer to `self`, or an unreferenced watch would not end at once
 
-    def __aiter__(self) -> Self:
-        return self
+        async def step() -> Any:
+            if not started:
+                started.append(start(await store()))
+            return await anext(started[0])
 
-    async def __anext__(self) -> Any:
-        if self._watch is None:
-            self._watch = self._start(await self._store())
-        return await anext(self._watch)
+        super().__init__(step)
+        self._started = started
 
     async def aclose(self) -> None:
-        if self._watch is not None:
-            await self._watch.aclose()
+        await super().aclose()
+        for watch in self._started:
+            await watch.aclose()
+
+
+class _LazyPrefixWatch(_LazyWatch):
+    """A proxy for a `PrefixWatch`, whose name it has in error messages."""
 
 
 class LazySession(LazyStore):
@@ -236,6 +234,7 @@ class LazyKv(LazySession, AsyncOnly):
         if name != "new_operation_id":
             return super().__getattr__(name)
         if (kv := self._clients.connected()) is None:
+            self._clients.check_open()
             raise NotConnected("an operation id needs the cluster's time: `await kv` first to connect a lazy client")
         return kv.new_operation_id
 

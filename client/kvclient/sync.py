@@ -17,8 +17,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from functools import cache, wraps
 from inspect import iscoroutinefunction
@@ -43,13 +42,14 @@ from kvclient.ops.locks.lock import Lease
 from kvclient.ops.locks.lock_handle import Holds, hints_at_options
 from kvclient.ops.requests.batch import unique_keys
 from kvclient.ops.transactions.atomically import Transaction as AsyncTransaction
-from kvclient.ops.watches.resuming import Resuming
-from kvclient.ops.watches.watch_prefix import KeyChange, move_changes
+from kvclient.ops.watches.iterator import AsyncWatch
+from kvclient.ops.watches.watch_prefix import KeyChange
 from kvclient.options import Concurrency, Consistency, Copies, PutTtl, Seconds, StoreOptions, Tracing, Ttl
 from kvclient.state.read_cache import BYTES_MAX
 from kvclient.store import Store as AsyncStore
 from kvclient.store.base import NOT_PICKLED
 from kvclient.store.computed import Computation
+from kvclient.sync_runner.iterators import key_watch, prefix_watch
 from kvclient.sync_runner.shared import Shared
 from kvclient.sync_runner.thread import Thread
 from kvclient.transaction import Operations
@@ -591,7 +591,7 @@ class Store(StoreHandle[V], GuessedMethods):
 
     def watch(
         self, key: str, *, timeout: Seconds | None = None, wait_for_cluster: bool = False
-    ) -> Iterator[Item[V] | None]:
+    ) -> Generator[Item[V] | None, None, None]:
         """Iterate over the states of `key`: first its current item, and then the latest item after each change.
 
         A watch is no event log. It may skip intermediate states, but it delivers the latest one and never goes back in
@@ -613,6 +613,7 @@ class Store(StoreHandle[V], GuessedMethods):
 
         Returns:
             An endless iterator of items, with None when the key does not exist.
+            Its `close` ends the watch, also while a loop is waiting in it.
 
         Raises:
             InvalidRequest: An argument is invalid.
@@ -627,17 +628,11 @@ class Store(StoreHandle[V], GuessedMethods):
             self._shared.wait_for_cluster()
         thread, store = self._here(timeout)
         watch = thread.call(lambda: store.watch(key, timeout=timeout, wait_for_cluster=wait_for_cluster))
-        ready: deque[Item | None] = deque()  # unlike a result, it keeps an item if a signal interrupts the caller
-
-        async def move_state() -> None:
-            if not ready:  # an interrupted call may have filled it after the caller looked
-                ready.append(await anext(watch))
-
-        return Resuming(lambda: self._states(thread, move_state, ready))
+        return key_watch(thread, cast(AsyncWatch[Any], watch), self)
 
     def watch_prefix(
         self, prefix: str = "", *, timeout: Seconds | None = None, wait_for_cluster: bool = False
-    ) -> Iterator[KeyChange[V]]:
+    ) -> Generator[KeyChange[V], None, None]:
         """Iterate over the keys that start with `prefix`: first every existing key, and then each change.
 
         The iterator yields pairs of a key and its item. The item is None if the key was deleted or has expired. After
@@ -657,6 +652,7 @@ class Store(StoreHandle[V], GuessedMethods):
 
         Returns:
             An endless iterator of `KeyChange` pairs.
+            Its `close` ends the watch, also while a loop is waiting in it.
 
         Raises:
             InvalidRequest: An argument is invalid.
@@ -668,25 +664,12 @@ class Store(StoreHandle[V], GuessedMethods):
             self._shared.wait_for_cluster()
         thread, store = self._here(timeout)
         watch = thread.call(lambda: store.watch_prefix(prefix, timeout=timeout, wait_for_cluster=wait_for_cluster))
-        ready: deque[KeyChange] = deque()
-
-        def next_change() -> KeyChange:
-            if not ready:  # the reference to `self` also keeps the client open
-                self._here()[0].run(move_changes(watch, ready))
-            return ready.popleft()
-
-        return iter(next_change, None)  # unlike a generator, this iterator can continue after an exception
+        return prefix_watch(thread, watch, self)
 
     def _chunks(self, thread: Thread, items: AsyncIterator[T]) -> Iterator[T]:
         # This generator keeps `self` alive; an unreferenced client would close itself.
         while chunk := thread.run(next_chunk(items)):
             yield from chunk
-
-    def _states(self, thread: Thread, fill: Callable[[], Coroutine[Any, Any, None]], ready: deque[T]) -> Iterator[T]:
-        while True:  # this generator also keeps `self` alive
-            if not ready:
-                thread.run(fill())
-            yield ready.popleft()
 
     explain = _blocking(AsyncStore.explain)
     put = _blocking_generic(AsyncStore[V].put, direct=True)

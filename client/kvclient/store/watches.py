@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, Mapping
 from typing import Any, cast
 
 from kvclient.consistency import READ_QUORUM
 from kvclient.errors import KvError
 from kvclient.item import Item, V
-from kvclient.ops.watches.resuming import AsyncResuming
 from kvclient.ops.watches.watch import KeyWatch
 from kvclient.ops.watches.watch_prefix import PrefixWatch
 from kvclient.options import Seconds, check_prefix
@@ -20,7 +19,7 @@ class WatchCalls(PrefixCalls[V]):
 
     def watch(
         self, key: str, *, timeout: Seconds | None = None, wait_for_cluster: bool = False
-    ) -> AsyncIterator[Item[V] | None]:
+    ) -> AsyncGenerator[Item[V] | None, None]:
         """Iterate over the states of `key`: first its current item, and then the latest item after each change.
 
         A watch is no event log. It may skip intermediate states, but it delivers the latest one and never goes back in
@@ -42,6 +41,7 @@ class WatchCalls(PrefixCalls[V]):
 
         Returns:
             An endless asynchronous iterator of items, with None when the key does not exist.
+            Its `aclose` ends the watch, also while a loop is waiting in it.
 
         Raises:
             InvalidRequest: An argument is invalid.
@@ -63,7 +63,7 @@ class WatchCalls(PrefixCalls[V]):
             wait_for_cluster=wait_for_cluster,
             present=self._present,
         )
-        return AsyncResuming(watch.states)
+        return watch.states()
 
     def watch_prefix(
         self, prefix: str = "", *, timeout: Seconds | None = None, wait_for_cluster: bool = False
@@ -87,6 +87,7 @@ class WatchCalls(PrefixCalls[V]):
 
         Returns:
             An endless asynchronous iterator of `KeyChange` pairs.
+            Its `aclose` ends the watch, also while a loop is waiting in it.
 
         Raises:
             InvalidRequest: An argument is invalid.

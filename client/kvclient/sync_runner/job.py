@@ -45,7 +45,7 @@ class Job(Generic[T]):
     def result(self) -> T:
         """Return the coroutine's result or raise its exception, once `ended` is set."""
         if not self._has_outcome:
-            raise OutcomeUnknown(CLOSED_DURING_CALL)
+            raise OutcomeUnknown(CLOSED_DURING_CALL, retryable=False)
         if self._error is None:
             return self._result
         try:

@@ -16,8 +16,8 @@ import weakref
 from math import inf
 
 from kvclient.client import Connecting
-from kvclient.errors import NotConnected
-from kvclient.first_connection import CLOSED, wait_for_first_connection
+from kvclient.errors import client_closed
+from kvclient.first_connection import wait_for_first_connection
 from kvclient.sync_runner.thread import Thread
 
 
@@ -70,7 +70,7 @@ class Shared:
         with self._locks.setdefault(process, threading.Lock()):
             if process not in self._threads:
                 if self._is_closed:
-                    raise NotConnected(CLOSED)
+                    raise client_closed()
                 self._threads[process] = Thread(self._connecting_here())
                 weakref.finalize(self, self._threads[process].leave).atexit = False
         if self._is_closed:  # `close` may have run before the thread was registered

@@ -22,8 +22,8 @@ from typing import Any, Final, TypeVar
 
 from kvclient import runtime, tasks
 from kvclient.client import Connecting, Kv
-from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError, NotConnected, OutcomeUnknown
-from kvclient.first_connection import CLOSED, FirstConnection, limit_s
+from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError, NotConnected, OutcomeUnknown, client_closed
+from kvclient.first_connection import FirstConnection, limit_s
 from kvclient.net.addressing import threads
 from kvclient.net.routing.outage import Outage
 from kvclient.shutdown.process_exit import parked_at_exit
@@ -92,7 +92,7 @@ class Thread:
             job = self._submit(work, context)
         except NotConnected as error:
             if has_effect:
-                raise OutcomeUnknown(CLOSED_DURING_CALL) from error
+                raise OutcomeUnknown(CLOSED_DURING_CALL, retryable=False) from error
             raise
         return self._wait(job, timeout or self._key_timeout_s, has_effect=has_effect)
 
@@ -214,7 +214,7 @@ class Thread:
             job = Job(work, context, threads.Signal(self._new_lock))
             with self._lock:
                 if self._is_stopped:
-                    raise NotConnected(CLOSED)
+                    raise client_closed()
                 self._loop.call_soon_threadsafe(job.start)
         except KvError:
             (context or contextvars.copy_context()).run(work.close)
@@ -228,7 +228,9 @@ class Thread:
                 "read what it needs before the call"
             )
         if self.process != os.getpid():
-            raise NotConnected("this operation started before a fork and belongs to the parent process: restart it")
+            error = NotConnected("this operation started before a fork and belongs to the parent process: restart it")
+            error.retryable = False  # a loop over an inherited watch would never end
+            raise error
         if sys.is_finalizing():
             raise NotConnected("the interpreter is shutting down and the client's thread has stopped: call it earlier")
 

@@ -13,7 +13,7 @@ from math import inf
 from typing import Final
 
 from kvclient import tasks
-from kvclient.errors import KvError, NotConnected
+from kvclient.errors import KvError, client_closed
 from kvclient.item import item_content
 from kvclient.net.routing.pool import task_failure
 from kvclient.ops.requests import results, strong_write
@@ -72,7 +72,7 @@ class _Heartbeat:
 
     async def run(self) -> None:
         """Write the key until `timer` is stopped, and then delete it. A failure of the first write ends the task."""
-        error: KvError = NotConnected("the client is closed: connect again")
+        error: KvError = client_closed()
         try:
             await self._write()
             self.started.set_result(None)

@@ -20,7 +20,14 @@ import msgspec
 
 from kvclient import content as contents
 from kvclient import runtime, tasks
-from kvclient.errors import DeadlineExceeded, EtagMismatch, KvError, LockNotAcquired, NotConnected, advise_without_id
+from kvclient.errors import (
+    DeadlineExceeded,
+    EtagMismatch,
+    KvError,
+    LockNotAcquired,
+    advise_without_id,
+    client_closed,
+)
 from kvclient.item import Item
 from kvclient.net.routing.pool import task_failure
 from kvclient.ops.locks.lock_queue import RETRY_PAUSE_S, LockQueue, LockStore, Waiter, is_transient
@@ -142,7 +149,7 @@ class Lease:
 
         The client runs this as a background task.
         """
-        error: KvError = NotConnected("the client is closed: connect again")
+        error: KvError = client_closed()
         try:
             await self._write(self._timeout_s)
             if not self.token:

@@ -38,7 +38,7 @@ import msgspec
 
 from kvclient import content as contents
 from kvclient import runtime
-from kvclient.errors import EtagMismatch, InternalError, KvError, NotConnected, OutcomeUnknown
+from kvclient.errors import EtagMismatch, InternalError, KvError, OutcomeUnknown, client_closed
 from kvclient.item import Item
 from kvclient.net.routing.pool import task_failure
 from kvclient.ops.requests.context import ClientContext
@@ -237,9 +237,7 @@ class LockQueue:
         """Wait until all earlier waiters have left. After a KvError, the call can be repeated."""
         if self._publisher is None:
             publisher = self._publisher = self._context.pool.start(self._publish())
-            self._context.locks.leases[publisher] = lambda: self._fail(
-                NotConnected("the client is closed: connect again")
-            )
+            self._context.locks.leases[publisher] = lambda: self._fail(client_closed())
             publisher.add_done_callback(self._on_publisher_done)
             held_keys.track(self._context.pool, publisher, self._held)
         while self._failure is None and not (waiter.ticket and self._waiters[0] is waiter):

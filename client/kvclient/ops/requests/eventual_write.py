@@ -179,7 +179,7 @@ class _EventualAttempts(WriteAttempts[Request, State]):
             reply = await strong_write.run(strong)
         except KvError as error:
             if error.outcome != "not applied":
-                error.retryable = self.is_retryable
+                error.retryable = self.is_retryable and not self.context.pool.is_closed
                 raise
             if self.context.loop.time() >= self.deadline_s:
                 raise

@@ -42,6 +42,7 @@ from kvclient.errors import (
     NotConnected,
     Overloaded,
     QuorumUnreachable,
+    client_closed,
 )
 from kvclient.net.connections.connection import NodeConnection
 from kvclient.net.connections.replies import EXPIRED, LOST, UNSENT, Late, Reply
@@ -182,7 +183,7 @@ class Failover:
         while True:
             left_s = self._deadline_s - context.loop.time()
             if context.pool.is_closed:
-                raise NotConnected("the client is closed: connect again")
+                raise client_closed()
             if left_s <= 0:
                 raise context.pool.stalls.explain(self._deadline_error())
             if (again := self._overloaded()) is not None:

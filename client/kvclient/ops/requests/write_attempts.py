@@ -172,7 +172,7 @@ def unknown_outcome(context: ClientContext, cause: str, operation_id: str, *, re
     """Build the error of a write that may have been applied. `operation_id` is empty if it has none."""
     reason = f"the write may or may not be applied ({cause})"
     remedy = RETRY_WITH_ID if operation_id else "read the key to check"
-    unknown = OutcomeUnknown(f"{reason}: {remedy}", operation_id, retryable=retryable)
+    unknown = OutcomeUnknown(f"{reason}: {remedy}", operation_id, retryable=retryable and not context.pool.is_closed)
     if operation_id:
         unknown.reason = reason
     return context.pool.stalls.explain(unknown)

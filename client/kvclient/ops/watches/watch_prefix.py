@@ -23,10 +23,11 @@ from itertools import accumulate, islice
 from math import inf
 from typing import Final, Generic, NamedTuple, Self
 
-from kvclient.errors import KvError, NotConnected
+from kvclient.errors import KvError, client_closed
 from kvclient.item import Item, V
 from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.listings.scan_reader import read_quorum
+from kvclient.ops.watches.iterator import call_on, let_others_run
 from kvclient.ops.watches.prefix_confirmation import read_confirmed
 from kvclient.ops.watches.prefix_subscriptions import Subscriptions
 from kvclient.ops.watches.watch import PAUSE_S, is_outage, report_outage
@@ -81,7 +82,8 @@ class PrefixWatch(Generic[V]):
     """An endless asynchronous iterator of `KeyChange`, returned by `Store.watch_prefix`.
 
     It stays usable after an error, a timeout or a cancellation: the next iteration continues where it stopped. One task
-    at a time may iterate. The watch ends with `aclose`, when its client closes, or when it is no longer referenced.
+    at a time may iterate. The watch ends with `aclose`, or when it is no longer referenced. Once its client is closed,
+    each iteration raises `NotConnected`.
     """
 
     def __init__(
@@ -129,12 +131,20 @@ class PrefixWatch(Generic[V]):
         return self
 
     async def __anext__(self) -> KeyChange[V]:
-        if not await self._fill():
+        try:
+            is_open = await self._fill()
+        except Exception:
+            await let_others_run()
+            raise
+        if not is_open:
             raise StopAsyncIteration
         return self._ready.popleft()
 
     async def aclose(self) -> None:
-        """End the watch and free its subscriptions on the nodes."""
+        """End the watch and free its subscriptions on the nodes. A task that is waiting in it leaves its loop."""
+        end_watch(self)
+
+    def _cancel(self) -> None:
         self._subscriptions.close()
         if self._step is not None:
             self._step.cancel()
@@ -151,7 +161,7 @@ class PrefixWatch(Generic[V]):
         try:
             while not (self._ready or self._subscriptions.is_closed):
                 if self._pool.is_closed:
-                    raise NotConnected("the client is closed: connect again")
+                    raise client_closed()
                 await self._advance()
         finally:
             self._is_running = False
@@ -378,10 +388,14 @@ class _Expiries:
                 yield key
 
 
+def end_watch(watch: PrefixWatch) -> None:
+    """Do what `PrefixWatch.aclose` does, from any thread or signal handler."""
+    watch._subscriptions.is_closed = True
+    call_on(watch._loop, watch._cancel)
+
+
 async def move_changes(watch: PrefixWatch, ready: deque[KeyChange]) -> None:
     """Wait until the watch has a change, and move all buffered changes to `ready`, for a sync client's thread."""
-    if ready:  # an interrupted call has filled it after the caller looked
-        return
     await watch._fill()
     ready.extend(watch._ready)
     watch._ready.clear()
