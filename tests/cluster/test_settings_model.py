@@ -18,7 +18,6 @@ from functools import partial
 
 import pytest
 from click.testing import CliRunner
-from support.real_clusters import confirmed
 
 import kvclient.sync
 from kvnode.config import StoreConfig
@@ -102,7 +101,7 @@ class Machine:
         url = f"kvnode://{address}" if selection == "KVNODE_URL" else None
         if selection == "--address" and words[0] in ("status", "apply", "replace"):
             words += ("--address", address)
-        result = CliRunner().invoke(cli, confirmed(words), env={"KVNODE_URL": url}, catch_exceptions=False)
+        result = CliRunner().invoke(cli, words, env={"KVNODE_URL": url}, catch_exceptions=False)
         print(f"$ KVNODE_URL={url or ''} kvnode", *words, f"\n{result.output}")
         assert result.exit_code == 0
         return result.output

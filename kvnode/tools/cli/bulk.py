@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
@@ -19,6 +20,7 @@ from kvnode.tools.cli.base import command
 from kvnode.tools.cli.import_ import import_
 from kvnode.tools.cli.options import (
     ClusterOptions,
+    WholeSeconds,
     json_option,
     store_options,
     target_options,
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
     from kvnode.tools.bulk.restore.restore_part import Part, PartReport
 
 _OUTPUT = click.Path(path_type=Path, dir_okay=False, readable=False)
+_SNAPSHOT_WAIT_S = 60
+_SNAPSHOT_WAIT_S_MAX = 86_400
 
 
 @command(short_help="Export keys as JSON Lines.")
@@ -94,16 +98,31 @@ def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, 
     help="Percentage of the time spent reading. 100 is the fastest, but slows down clients. Without this option, the"
     " backup runs at full speed while the cluster is idle.",
 )
-@click.option("--require-snapshot", is_flag=True, help="Exit with code 4 if the backup cannot be a snapshot.")
+@click.option(
+    "--wait",
+    "wait_s",
+    type=WholeSeconds(0, _SNAPSHOT_WAIT_S_MAX),
+    metavar="SECONDS",
+    help=f"How long to wait while the nodes refuse a snapshot. Default: {_SNAPSHOT_WAIT_S}, or 0 with"
+    " --no-require-snapshot.",
+)
+@click.option(
+    "--require-snapshot/--no-require-snapshot",
+    default=True,
+    help="If no snapshot is possible, fail (the default), or read the keys one after the other. Such a backup may"
+    " contain part of a transaction, and is for emergencies.",
+)
 @json_option
-def backup(file: Path, cluster: ClusterOptions, pace: int, require_snapshot: bool, as_json: bool) -> None:
+def backup(
+    file: Path, cluster: ClusterOptions, pace: int, wait_s: int | None, require_snapshot: bool, as_json: bool
+) -> None:
     """Write all keys of all stores to FILE, compressed and checksummed, while the cluster keeps serving.
 
     The backup is a snapshot: it holds the data of one instant, which it reports, and each transaction entirely or not
     at all. It includes every write that a quorum had acknowledged by then, even if a replica is lagging or down.
 
-    If no snapshot is possible, as during an upgrade or a membership change, the command warns and reads the keys one
-    after the other. A write made while it runs may then be included or not, and a transaction in part.
+    If no snapshot is possible, as during a membership change, the command waits for up to a minute, and then exits with
+    code 4.
 
     FILE is created or replaced only when the backup is complete. A symbolic link is followed. FILE may also be a pipe,
     or "-" for stdout; that output is complete only if the exit code is 0.
@@ -115,7 +134,9 @@ def backup(file: Path, cluster: ClusterOptions, pace: int, require_snapshot: boo
 
     is_adaptive = click.get_current_context().get_parameter_source("pace") is click.core.ParameterSource.DEFAULT
     fixed_pace = None if is_adaptive else pace / 100
-    summary = cluster.run(lambda kv: take(kv, file, fixed_pace, require_snapshot=require_snapshot))
+    if wait_s is None:
+        wait_s = _SNAPSHOT_WAIT_S if require_snapshot else 0
+    summary = cluster.run(partial(take, path=file, pace=fixed_pace, require_snapshot=require_snapshot, wait_s=wait_s))
     echo(to_json(summary.stats()) if as_json else f"{file}: {summary.describe()}", err=destination.is_stdout(file))
 
 

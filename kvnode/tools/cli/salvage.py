@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import click
@@ -10,6 +11,8 @@ from kvnode.tools.admin import output
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import json_option
 from kvnode.util import destination
+
+PARTIAL = 5
 
 
 @command(short_help="Write a backup from the disks of stopped nodes.")
@@ -35,7 +38,8 @@ def salvage(directories: tuple[Path, ...], file: Path, as_json: bool) -> None:
     missing from the result, and writes that were never acknowledged may be present.
 
     The report says how many keys were not known to be committed, how many damaged rows were skipped, and which
-    transactions may be incomplete.
+    transactions may be incomplete. If a partition has no undamaged replica in the directories, or part of a committed
+    transaction is missing, the command still writes the backup, names the loss, and exits with code 5.
     """
     from kvnode.tools.bulk.backup.archive import SALVAGE_WARNING
     from kvnode.tools.bulk.salvage import salvage as salvaging
@@ -44,3 +48,9 @@ def salvage(directories: tuple[Path, ...], file: Path, as_json: bool) -> None:
     lines = [f"{file}: {salvaged.summary.describe_keys()}", *salvaged.findings()]
     output.echo(output.as_json(salvaged.stats()) if as_json else "\n".join(lines), err=destination.is_stdout(file))
     output.notice(f"warning: {SALVAGE_WARNING}")
+    if salvaged.has_loss:
+        output.notice(
+            f"{file} can be restored, but lacks data, as the report says; if another directory survives, salvage again"
+            " with it, and otherwise add the missing keys from a backup with `kvnode restore FILE --store NAME`"
+        )
+        sys.exit(PARTIAL)

@@ -34,6 +34,7 @@ from kvnode.tools.bulk.backup import archive
 from kvnode.tools.bulk.backup.archive import Summary, Tally, Writer
 from kvnode.tools.bulk.backup.replica_merge import Doubt, Survivors, Transactions, split_key
 from kvnode.tools.bulk.salvage import salvage_sources
+from kvnode.tools.bulk.salvage.coverage import Coverage, Members
 
 TRANSACTIONS_SHOWN_MAX = 20
 KEYS_SHOWN_MAX = 5
@@ -58,6 +59,12 @@ class Salvaged:
     """Number of keys that were left out because they had expired by this machine's clock."""
     outdated: list[Path]
     """The data directories that are older than the others, and so may bring back keys that were deleted."""
+    coverage: Coverage
+
+    @property
+    def has_loss(self) -> bool:
+        """Whether the survivors show a loss. They cannot show the latest writes that only the lost disks had."""
+        return not self.coverage.is_complete or any(doubt.is_committed for doubt in self.doubts)
 
     def stats(self) -> dict[str, Any]:
         """Return the result as a dictionary for `--json` output."""
@@ -77,11 +84,15 @@ class Salvaged:
             "damage": {str(path): asdict(damage) for path, damage in self.damage.items()},
             "expired": self.expired,
             "outdated_directories": list(map(str, self.outdated)),
+            "missing_nodes": self.coverage.missing_nodes,
+            "lost_partitions": self.coverage.lost,
+            "has_loss": self.has_loss,
         }
 
     def findings(self) -> list[str]:
         """Return the report's lines on what may be wrong or missing, such as damaged rows or partial transactions."""
         lines = [
+            *self.coverage.findings(),
             f"{output.counted(self.unconfirmed, 'key')} not known to be committed",
             f"{output.counted(sum(damage.rows for damage in self.damage.values()), 'damaged row')} skipped",
         ]
@@ -124,15 +135,18 @@ def salvage(directories: Sequence[Path], path: Path) -> Salvaged:
             salvage_sources.check_node_ids(nodes)
             outdated = salvage_sources.outdated(unique)
             tagged = salvage_sources.tagged_stores(unique)
+            members = Members(nodes)
         except StorageError as error:
             raise ConfigError(str(error)) from error
         except OSError as error:
             raise ConfigError(f"cannot read the data directories: {error}") from error
         with archive.writing(path, "salvage") as file:
-            return _merge(nodes, outdated, tagged, file)
+            return _merge(nodes, members, outdated, tagged, file)
 
 
-def _merge(nodes: dict[Path, OfflineRows], outdated: list[Path], tagged: list[str], file: IO[bytes]) -> Salvaged:
+def _merge(
+    nodes: dict[Path, OfflineRows], members: Members, outdated: list[Path], tagged: list[str], file: IO[bytes]
+) -> Salvaged:
     backup = _Backup(Writer(file))
     transactions = Transactions()
     hinted: defaultdict[bytes, list[Entry]] = defaultdict(list)
@@ -157,9 +171,10 @@ def _merge(nodes: dict[Path, OfflineRows], outdated: list[Path], tagged: list[st
     for key, survivors, intent in locked:
         backup.add(key, *transactions.resolve(survivors, intent))
     cluster = next(filter(None, map(stopped.cluster_name, nodes)), "")
-    return Salvaged(
-        backup.end(tagged, cluster), backup.unconfirmed, list(transactions.doubts()), damage, backup.expired, outdated
-    )
+    summary = backup.end(tagged, cluster)
+    coverage = members.coverage([directory for directory, found in damage.items() if found])
+    doubts = list(transactions.doubts())
+    return Salvaged(summary, backup.unconfirmed, doubts, damage, backup.expired, outdated, coverage)
 
 
 def _keys(nodes: list[OfflineRows], hinted: dict[bytes, list[Entry]]) -> Iterator[tuple[bytes, Survivors]]:

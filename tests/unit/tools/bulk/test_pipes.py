@@ -133,7 +133,8 @@ async def test_the_event_loop_runs_while_the_output_is_full(kv, command):
         os.set_blocking(writing.fileno(), True)
         path = Path(f"/dev/fd/{writing.fileno()}")
         job = exporter.ExportJob("default", "", path, "test")
-        task = asyncio.create_task(exporter.export(kv, job) if command == "export" else backup.take(kv, path, 1.0))
+        work = exporter.export(kv, job) if command == "export" else backup.take(kv, path, 1.0, require_snapshot=False)
+        task = asyncio.create_task(work)
         for _ in range(50):  # enough for the command to reach its last write
             await kv.get("k")
             await asyncio.sleep(0.005)

@@ -42,7 +42,7 @@ new = pytest.fixture(running, name="new")
 
 
 async def take_backup(kv: kvclient.Kv, file: Path) -> dict[str, Any]:
-    await backup.take(kv, file, 1.0)
+    await backup.take(kv, file, 1.0, require_snapshot=False)
     return {line.key: line.value for line in map(jsonl.parse, gzip.decompress(file.read_bytes()).splitlines()) if line}
 
 
@@ -199,7 +199,7 @@ async def test_the_counters_that_a_restore_creates_are_not_reported_as_keys(
     kv: kvclient.Kv, new: Any, file: Path
 ) -> None:
     await kv.put("k", 1, w=3)
-    before = await backup.take(kv, file, 1.0)
+    before = await backup.take(kv, file, 1.0, require_snapshot=False)
     await restored(new, file)
     after = await backup.take(await new.connect(), file, 1.0)
     assert after.describe_keys() == before.describe_keys() == "1 key ('default' 1)"

@@ -178,6 +178,7 @@ def test_a_committed_transaction_with_a_lost_secondary_is_reported(tmp_path: Pat
     values, result = salvaged(world, tmp_path, survivor)
     assert values == {primary: b"new"}
     assert [(doubt.is_committed, doubt.keys) for doubt in result.doubts] == [(True, [world.row_key(secondary)])]
+    assert result.has_loss
     assert f"may be missing from {secondary!r} in store 'default'" in result.findings()[-1]
 
 
