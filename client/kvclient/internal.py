@@ -37,7 +37,7 @@ from kvclient.ops.listings.all_replicas import AllReplicas
 from kvclient.ops.listings.glob import Glob
 from kvclient.ops.locks.lock import is_lock
 from kvclient.ops.requests.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
-from kvclient.options import MAX_AGE_S_MAX, Options, key_bytes, parse_settings, seconds, store_prefix
+from kvclient.options import MAX_AGE_S_MAX, Options, key_bytes, parse_settings, parse_ttl_ms, seconds, store_prefix
 from kvclient.store.prefixes import open_listing, scan_span
 from kvclient.transaction import OPERATIONS_MAX, BoundedAdd, Operation
 from kvclient.units import ambiguity, parse_seconds
@@ -48,6 +48,7 @@ __all__ = [  # noqa: RUF022
     "Address", "CONNECT_TIMEOUT_S", "Url", "from_environment", "is_url", "parse_seconds", "parse_seeds", "parse_url",
     # Validate input by the client's rules, and suggest a name for a misspelled one.
     "MAX_AGE_S_MAX", "OPERATIONS_MAX", "Operation", "ambiguity", "closest", "key_bytes", "seconds", "store_prefix",
+    "parse_ttl_ms",
     # Read the routing table, and evaluate the nodes' status as `Kv.health` does.
     "SERVING", "Table", "UNRESPONSIVE", "UP", "degraded_nodes", "describe_cause", "evaluate", "partitions_lacking",
     "disk_faults",

@@ -43,7 +43,7 @@ def read(url, meanwhile=lambda source: None, *, retry_s=60, note=print):
         entries = next(batches)
         meanwhile(source)
         entries += [entry for batch in batches for entry in batch]
-        return {entry.parse().key for entry in entries}, " ".join([*reading.gaps, *reading.doubts])
+        return {entry.parse().key for entry in entries}, " ".join([*reading.gaps(), *reading.doubts])
 
 
 def user(redis, rights):
@@ -116,11 +116,38 @@ def test_a_replica_is_doubted_and_is_refused_without_its_link(redis, tmp_path):
             read(replica.url)
 
 
-def test_a_cluster_node_is_doubted(tmp_path):
+def test_a_cluster_node_is_only_a_part(tmp_path):
     with server(tmp_path, "--cluster-enabled", "yes", "--cluster-port", str(free_ports(1)[0])) as node:
-        assert "each primary" in read(node.url)[1]
+        with closing(redis_source.RedisSource(node.url, ReadOptions(), print, 60)) as source:
+            assert "each primary" in source.read(1 << 16, 0).gaps()[0]
         with pytest.raises(ConfigError, match="only database 0"):
             read(f"{node.url}/1")
+
+
+def imitate_an_expiring_field(source):
+    """Answer HPTTL for a server before Redis 7.4, which lacks it."""
+    send = source._server._send
+
+    def answer(commands):
+        pairs = zip(commands, send(commands), strict=True)
+        return [[-1, 9 if each[1] == b"expiring" else -1] if each[0] == "HPTTL" else reply for each, reply in pairs]
+
+    source._server._send = answer
+    source._note_omissions({"db0": {"subexpiry": 1}})
+
+
+def test_a_hash_with_an_expiring_field_has_lost_that_expiry(redis):
+    is_old = tuple(map(int, redis.info()["redis_version"].split(".")[:2])) < (7, 4)
+    for name in ("lasting", "expiring"):
+        redis.hset(name, mapping={"a": 1, "b": 2})
+    if not is_old:
+        redis.hexpire("expiring", 3600, "b")
+    with closing(redis_source.RedisSource(redis.url, ReadOptions(), print, 60)) as source:
+        if is_old:
+            imitate_an_expiring_field(source)
+        source.read(1 << 16, 0)
+        lines = [entry.parse() for batch in source._batches() for entry in batch]
+    assert [(line.key, line.expires_ms) for line in lines if line.lost_expiry] == [("expiring", None)]
 
 
 @pytest.mark.parametrize(

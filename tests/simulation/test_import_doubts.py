@@ -31,13 +31,13 @@ def expired(key):
     return {"key": key, "value": "imported", "expiresAt": 1_000_000_000}
 
 
-async def run(kv, *rows, column="expiresAt", level="strong", progress=None):
+async def run(kv, *rows, column="expiresAt", level="strong", progress=None, code=0):
     reading = formats.ReadOptions(columns=Columns(values=("value",), expiry=column))
     file = io.BytesIO("\n".join(map(json.dumps, rows)).encode())
-    job = importer.ImportJob("-", "default", True, 5.0, level, 4, False, None, again=False)
+    job = importer.ImportJob("-", "default", True, 5.0, level, 4, False, None, again=False, allow_repeats=True)
     source = formats.read(file, "-", reading, 1000, print)
     report = await importer._write_input(job, kv, progress or Checkpoint(None, SOURCE), source)
-    assert (report.exit_code, report.stats()["complete"]) == (0, True)
+    assert (report.exit_code, report.stats()["complete"]) == (code, not code)
     return report.conclude()
 
 
@@ -130,18 +130,19 @@ def test_an_own_write_that_the_majority_lacks_is_a_doubt():
 @in_a_cluster
 async def test_an_expiry_field_that_no_record_has_is_named_with_the_likely_one(world):
     kv, plain = await kvclient.connect(world.addresses), {"key": "p", "value": 1}
-    summary = await run(kv, plain, live("a"), column="ttl")
-    assert 'may be incomplete: --expiry-column "ttl" matched no record; if "expiresAt" holds' in summary
-    assert 'if "until" holds' in await run(kv, plain | {"until": 0}, column="untill")
+    summary = await run(kv, plain, live("a"), column="ttl", code=2)
+    assert '; incomplete: --expiry-column "ttl" matched no record; if "expiresAt" holds' in summary
+    assert 'if "until" holds' in await run(kv, plain | {"until": 0}, column="untill", code=2)
     assert (await run(kv, plain, live("a"), plain)).endswith("; complete")
 
 
-@pytest.mark.parametrize(("column", "end"), [("expiresAt", "; complete"), ("ttl", "with that name")])
+@pytest.mark.parametrize(("column", "code"), [("expiresAt", 0), ("ttl", 2)])
 @in_a_cluster
-async def test_a_resumed_import_checks_the_expiry_field_against_all_records(world, column, end):
+async def test_a_resumed_import_checks_the_expiry_field_against_all_records(world, column, code):
     kv, progress = await kvclient.connect(world.addresses), Checkpoint(None, SOURCE)
     progress.done = 1
-    assert (await run(kv, live("a"), {"key": "p", "value": 1}, column=column, progress=progress)).endswith(end)
+    summary = await run(kv, live("a"), {"key": "p", "value": 1}, column=column, progress=progress, code=code)
+    assert ("with that name" in summary) == bool(code)
 
 
 @in_a_cluster

@@ -26,7 +26,7 @@ from typing import IO, Any, NamedTuple
 
 import msgspec
 
-from kvclient import InvalidRequest, Item, RawJson
+from kvclient import InvalidRequest, Item, RawJson, Ttl
 from kvclient.content import NESTING_MAX, checked_json, raw_json_at
 from kvclient.internal import item_content, item_expires_ms
 from kvclient.wire.values import TAG_JSON
@@ -63,9 +63,13 @@ class Line(NamedTuple):
     store: str = ""
     """The store that the line names. Empty means the import's default store."""
     expires_ms: int | None = None
-    """Expiry time in milliseconds since 1970, or the constant `NEVER`. None means the store's default TTL."""
+    """Expiry time in milliseconds since 1970, or the constant `NEVER`. None means that `ttl` applies."""
     older: tuple[bytes | RawJson, ...] = ()
     """Older siblings of the value, oldest first."""
+    lost_expiry: str = ""
+    """A description of an expiry that the source has and the line cannot keep, such as an etcd lease."""
+    ttl: Ttl | None = None
+    """The TTL of a line without `expires_ms`. None means the store's."""
 
     @property
     def size(self) -> int:

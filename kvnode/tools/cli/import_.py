@@ -9,10 +9,12 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from kvclient import InvalidRequest, Ttl
+from kvclient.internal import parse_ttl_ms
 from kvnode.tools.admin.output import as_json as to_json
 from kvnode.tools.admin.output import echo
 from kvnode.tools.cli.base import command
-from kvnode.tools.cli.options import ClusterOptions, json_option, store_options
+from kvnode.tools.cli.options import ClusterOptions, Duration, json_option, store_options
 
 
 def _checked_encoding(context: click.Context, parameter: click.Parameter, encoding: str | None) -> str | None:
@@ -29,6 +31,14 @@ def _checked_delimiter(context: click.Context, parameter: click.Parameter, given
     if given is not None and (len(given) != 1 or not given.isascii() or given.isalnum() or given in '"\\\r\n'):
         raise click.BadParameter(f"expected one ASCII character such as ';', or tab, not {given!r:.80}")
     return given
+
+
+def _checked_ttl(context: click.Context, parameter: click.Parameter, ttl: Ttl | None) -> Ttl | None:
+    try:
+        parse_ttl_ms(ttl)
+    except InvalidRequest as error:
+        raise click.BadParameter(str(error)) from error
+    return ttl
 
 
 def _checked_serializer(context: click.Context, parameter: click.Parameter, name: str | None) -> str | None:
@@ -81,6 +91,14 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
     help="Column or field that holds the key's expiry, as a Unix time or an ISO 8601 time. Expired rows are skipped.",
 )
 @click.option(
+    "--ttl",
+    type=Duration("never"),
+    callback=_checked_ttl,
+    metavar="SECONDS|never",
+    help="Time to live of the entries that do not say when they expire. Of etcd's keys, only those with a lease get"
+    " it. Default: the store's setting.",
+)
+@click.option(
     "--delimiter",
     metavar="CHARACTER",
     callback=_checked_delimiter,
@@ -121,6 +139,12 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
 @click.option(
     "--concurrency", type=click.IntRange(1, 4096), default=64, show_default=True, help="Number of concurrent writes."
 )
+@click.option("--allow-repeats", is_flag=True, help="Accept rows or records with the same key; the last one wins.")
+@click.option(
+    "--allow-partial",
+    is_flag=True,
+    help="Accept an input that is known to be only a part, such as one page of a scan or an empty pipe.",
+)
 @click.option("--keep-going", is_flag=True, help="Report invalid lines and rejected writes, and continue.")
 @click.option(
     "--progress", type=click.Path(path_type=Path), help="File in which to save progress. Default: FILE.kvnode-import."
@@ -157,20 +181,20 @@ def import_(
     password may be in REDISCLI_AUTH instead. Keys keep their expiry times. Strings keep their bytes; hashes, lists,
     sets and sorted sets become JSON. Any other key is reported and skipped, and the exit code is then 2.
 
-    Write bytes as {"key": ..., "base64": ...}. If a key occurs more than once, its last line wins. A line with a
-    "store" field, as written by `export --all`, goes to that store; other lines go to --store. "expires_at" sets the
-    expiry time (null means never), and lines that have already expired are skipped; without it the store's TTL applies.
-    Keys that are not in the file are left unchanged. So is the key of an expired line, which is reported, unless this
-    run wrote it.
+    Write bytes as {"key": ..., "base64": ...}. If such lines repeat a key, the last one wins. A line with a "store"
+    field, as written by `export --all`, goes to that store; other lines go to --store. "expires_at" sets the expiry
+    time (null means never), and lines that have already expired are skipped. Keys that are not in the file are left
+    unchanged. So is the key of an expired line, which is reported, unless this run wrote it.
 
     To copy keys to another prefix, run `kvnode export old/ | kvnode import - --strip-prefix old/ --add-prefix new/`.
 
     Progress is saved in FILE.kvnode-import. After an interruption, run the same command again to resume. After a crash,
     about the last hundred lines are written again. An import from stdin or Redis cannot be resumed.
 
-    An invalid line (not JSON, an invalid key, too large) stops the import; with --keep-going it is reported and
-    skipped. The exit code is 2 if there were invalid lines, 4 if writes were rejected, and 5 if the outcome of some
-    writes is unknown.
+    An invalid entry stops the import. Examples are a value that is too large, a repeated key in a table or in records,
+    and an etcd lease if neither --ttl nor the store gives a TTL. With --keep-going, the entry is reported and skipped,
+    except that a repeated key gets its last value. The exit code is 2 if entries were invalid or the input is known to
+    lack data, 4 if writes were rejected, and 5 if the outcome of some writes is unknown.
     """
     from kvnode.tools.bulk.importing import formats, importer, tables
 

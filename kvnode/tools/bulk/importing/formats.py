@@ -25,11 +25,13 @@ from kvnode.tools.bulk.importing import dynamodb, streams, tables
 from kvnode.tools.bulk.importing.json_formats import JsonReader
 from kvnode.tools.bulk.importing.json_records import RecordParser
 from kvnode.tools.bulk.importing.json_stream import first_object
-from kvnode.tools.bulk.importing.streams import Entry
+from kvnode.tools.bulk.importing.streams import Entry, Text
 from kvnode.tools.bulk.importing.tables import Columns, TableReader
 
 _UNTYPED_FORMATS = ("consul", "etcd")
 """The JSON formats whose values are bytes, to which `--as` gives a type."""
+_OWN_FORMATS = ("jsonl", "json-array")
+"""The formats of kvnode's own entries, which have "key" and "value". A later entry replaces an earlier one."""
 _JSON_FORMATS: dict[str, tuple[str, Callable[[JsonReader], Iterator[Entry]]]] = {
     "jsonl": ("JSON Lines", JsonReader.lines),
     "json-array": ("a JSON array or sequence of entries", JsonReader.array),
@@ -78,11 +80,15 @@ class Input(NamedTuple):
     doubts: Sequence[str] = ()
     """Warnings that this input might be incomplete, for example because it comes from a Redis replica.
 
-    They describe only a risk. Entries that are known to be missing are reported in `gaps`. The list can change until
-    every entry is parsed.
+    They describe only a risk. Entries that are known to be missing are reported by `gaps`. The list can grow until
+    `entries` is exhausted.
     """
-    gaps: Sequence[str] = ()
-    """Messages about entries that are known to be missing. The list can grow until `entries` is exhausted."""
+    gaps: Callable[[], Sequence[str]] = tuple
+    """Returns a message for each kind of data that is known to be missing. Call it after parsing all entries."""
+    advise_on_repeats: Callable[[], str] | None = None
+    """Returns the advice for a repeated key, or "". It is None if the format lets the last value of a key win."""
+    is_blank: bool = False
+    """True if the input has no text at all, unlike an empty array or a table without rows."""
     can_pause: bool = False
     """True if `entries` reads a pipe or a terminal, and so must not run on the event loop."""
 
@@ -111,48 +117,64 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
     note = cache(note)
     suffix = PurePath(name.lower().removesuffix(".gz")).suffix
     found = options.format or _detect(text.head, suffix, options.columns)
-    gaps: Sequence[str] = ()
-    doubts: Sequence[str] = ()
+    is_blank = not text.head.strip()
     if found == "dynamodb":
-        _check_dynamodb_options(options)
-        reader = JsonReader(text.stream, value_bytes_max, kind=None, note=note)
-        records = RecordParser(options.columns, value_bytes_max, note)
-        description = f"DynamoDB's {records.describe()}"
-        gaps = reader.gaps
-        doubts = records.doubts
-        entries = reader.dynamodb(records.parse, is_wrapped=not dynamodb.starts_with_item(text.head))
+        source = _read_dynamodb(text, options, value_bytes_max, note)
     elif found in _JSON_FORMATS:
-        description, method = _JSON_FORMATS[found]
-        _check_json_options(options, found, description)
-        if found in _UNTYPED_FORMATS:
-            description += f", values as {options.kind or 'bytes'}"
-        reader = JsonReader(text.stream, value_bytes_max, options.kind, note)
-        reader.is_detected = options.format is None
-        if (start := text.head.lstrip()).startswith("{") and not first_object(start).is_followed:
-            reader.advice = "; if each member is a key, pass --format json-object"
-        if options.columns != Columns():
-            records = RecordParser(options.columns, value_bytes_max, note)
-            description = records.describe()
-            doubts = records.doubts
-            entries = (reader.lines if found == "jsonl" else reader.array)(records.parse)
-        else:
-            entries = method(reader)
-            gaps = reader.gaps
-    elif text.head.strip():
-        text = streams.with_longer_head(text, tables.HEADER_BYTES_MAX)
-        header = tables.find_header(text.head, _delimiters(options), options.columns)
-        table = TableReader(header, options.columns, value_bytes_max, options.kind, note)
-        found = "tsv" if header.delimiter == "\t" else "csv"
-        separated = "TSV" if found == "tsv" else f"CSV with {tables.DELIMITERS.get(header.delimiter, header.delimiter)}"
-        description = f"{separated}, {table.describe()}"
-        entries = table.entries(text.stream)
+        source = _read_json(text, found, options, value_bytes_max, note)
+    elif not is_blank:
+        source = _read_table(text, options, value_bytes_max, note)
     elif not options.columns.has_header:
-        description = "an empty table"
-        entries = iter(())
+        source = Input(iter(()), found, "an empty table")
     else:
         raise InvalidRequest("line 1: the CSV header is missing, because the file is empty")
-    description += f" ({', '.join(text.layers)})" if text.layers else ""
-    return Input(entries, found, description, not text.layers, doubts=doubts, gaps=gaps)
+    return source._replace(
+        description=source.description + (f" ({', '.join(text.layers)})" if text.layers else ""),
+        is_plain=not text.layers,
+        is_blank=is_blank and len(text.head) < streams.CHUNK_BYTES,  # a full head may be followed by entries
+    )
+
+
+def _read_dynamodb(text: Text, options: ReadOptions, value_bytes_max: int, note: Callable[[str], None]) -> Input:
+    _check_dynamodb_options(options)
+    reader = JsonReader(text.stream, value_bytes_max, kind=None, note=note)
+    records = RecordParser(options.columns, value_bytes_max, note)
+    return Input(
+        reader.dynamodb(records.parse, is_wrapped=not dynamodb.starts_with_item(text.head)),
+        "dynamodb",
+        f"DynamoDB's {records.describe()}",
+        gaps=lambda: reader.gaps() + records.gaps(),
+        advise_on_repeats=records.advise_on_repeats,
+    )
+
+
+def _read_json(
+    text: Text, found: str, options: ReadOptions, value_bytes_max: int, note: Callable[[str], None]
+) -> Input:
+    description, method = _JSON_FORMATS[found]
+    _check_json_options(options, found, description)
+    if found in _UNTYPED_FORMATS:
+        description += f", values as {options.kind or 'bytes'}"
+    reader = JsonReader(text.stream, value_bytes_max, options.kind, note)
+    reader.is_detected = options.format is None
+    if (start := text.head.lstrip()).startswith("{") and not first_object(start).is_followed:
+        reader.advice = "; if each member is a key, pass --format json-object"
+    if options.columns == Columns():
+        advise = None if found in _OWN_FORMATS else lambda: ""
+        return Input(method(reader), found, description, gaps=reader.gaps, advise_on_repeats=advise)
+    records = RecordParser(options.columns, value_bytes_max, note)
+    entries = (reader.lines if found == "jsonl" else reader.array)(records.parse)
+    return Input(entries, found, records.describe(), gaps=records.gaps, advise_on_repeats=records.advise_on_repeats)
+
+
+def _read_table(text: Text, options: ReadOptions, value_bytes_max: int, note: Callable[[str], None]) -> Input:
+    text = streams.with_longer_head(text, tables.HEADER_BYTES_MAX)
+    header = tables.find_header(text.head, _delimiters(options), options.columns)
+    table = TableReader(header, options.columns, value_bytes_max, options.kind, note)
+    found = "tsv" if header.delimiter == "\t" else "csv"
+    separated = "TSV" if found == "tsv" else f"CSV with {tables.DELIMITERS.get(header.delimiter, header.delimiter)}"
+    description = f"{separated}, {table.describe()}"
+    return Input(table.entries(text.stream), found, description, advise_on_repeats=table.advise_on_repeats)
 
 
 def _delimiters(options: ReadOptions) -> str:

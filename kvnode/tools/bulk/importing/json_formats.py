@@ -41,7 +41,7 @@ class JsonReader:
         """Prepare to read import entries from `stream`.
 
         `kind` ("json", "text" or "bytes") says how to store the untyped values of a Consul or etcd export. `note` is
-        called with a message about data that is not imported, such as etcd leases.
+        called with a message about data that is not imported, such as Consul's flags.
         """
         self._stream = stream
         self._json = JsonStream(stream, value_bytes_max)
@@ -49,15 +49,19 @@ class JsonReader:
         self._kind = kind
         self._note = note
         self._consul_scope: tuple[object, object] | None = None
-        self.gaps: list[str] = []
-        """Messages for the user that report entries known to be missing from the file.
-
-        The list is complete once the file has been read.
-        """
+        self._gaps: list[str] = []
+        self._has_etcd_value = False
+        self._lacks_etcd_value = False
         self.is_detected = False
         """Whether the format was detected. A user who has named it needs no notice about another reading."""
         self.advice = "; to import records with other fields, pass --key-column NAME"
         """A hint that is appended to the error for a JSON object that lacks the expected key and value fields."""
+
+    def gaps(self) -> list[str]:
+        """Return a message for each kind of data that the file is known to lack, once all entries are parsed."""
+        if self._lacks_etcd_value and not self._has_etcd_value:
+            return [*self._gaps, "no key has a value, so all were stored empty; export again without --keys-only"]
+        return self._gaps
 
     def lines(self, parse: Callable[[bytes], Line] | None = None) -> Iterator[Entry]:
         """Yield an entry for each line of JSON Lines. `parse`, if given, replaces the default parser of a line."""
@@ -69,8 +73,11 @@ class JsonReader:
             yield Entry(number, number, partial(parse or self._parse_line, raw))
         if parse and number == 1:
             self._note_if_wrapper([], raw.decode(streams.VIEW), len(raw))
-        if is_backup and not raw.startswith(_BACKUP_END):
-            self.gaps.append("the file starts like a backup, but lacks a backup's last line; copy it again")
+        has_end = parse is None and raw.startswith(_BACKUP_END)
+        if is_backup and not has_end:
+            self._gaps.append("the file starts like a backup, but lacks a backup's last line; copy it again")
+        elif has_end and not is_backup:
+            self._gaps.append("the file ends like a backup, but lacks a backup's first line; copy it again")
 
     def array(self, parse: Callable[[bytes], Line] | None = None) -> Iterator[Entry]:
         """Yield an entry for each object of a JSON array, or of a sequence of indented objects as jq prints them."""
@@ -94,7 +101,7 @@ class JsonReader:
 
     def dynamodb(self, parse: Callable[[bytes], Line], *, is_wrapped: bool) -> Iterator[Entry]:
         """Read DynamoDB's items. `parse` gets each as a plain JSON record."""
-        stops = dynamodb.Wrappers(self._json, self.gaps, self._note).items() if is_wrapped else self._json.records()
+        stops = dynamodb.Wrappers(self._json, self._gaps, self._note).items() if is_wrapped else self._json.records()
         return self._entries(stops, lambda raw: parse(dynamodb.plain_record(raw, self._note)))
 
     def consul(self) -> Iterator[Entry]:
@@ -169,7 +176,7 @@ class JsonReader:
             elif name not in ('"header"', '"count"', '"more"'):
                 raise InvalidRequest(f"line {line}: `etcdctl get -w json` does not write a field {name:.80}")
             elif (value := self._json.value()) == "true":
-                raise InvalidRequest(f'line {line}: etcd has more keys ("more": true); export again without --limit')
+                self._gaps.append('etcd has more keys ("more": true); export again without --limit')
             elif name == '"count"':
                 count = value
         self._json.end()
@@ -212,13 +219,15 @@ class JsonReader:
 
     def _parse_etcd(self, raw: bytes) -> Line:
         fields = _fields(raw, "etcdctl get -w json", _ETCD_FIELDS)
-        if fields.get("lease"):
-            self._note("some keys have an etcd lease, which is not imported; they get the store's TTL")
-        if "value" not in fields:
+        if "value" in fields:
+            self._has_etcd_value = True
+        else:
+            self._lacks_etcd_value = True
             self._note("some keys have no value and are stored empty; `etcdctl get --keys-only` omits all values")
         key = _base64(fields, "key")
+        lease = "the key has an etcd lease, whose end is not in the export" if fields.get("lease") else ""
         try:
-            return Line(key.decode(), self._value(fields))
+            return Line(key.decode(), self._value(fields), lost_expiry=lease)
         except UnicodeDecodeError as error:
             raise InvalidRequest(f"the key {key!r:.80} is not UTF-8 text") from error
 

@@ -13,7 +13,7 @@ from kvclient.content import raw_json_at
 from kvnode.tools.bulk import jsonl
 from kvnode.tools.bulk.importing import expiry, json_stream, streams
 from kvnode.tools.bulk.importing.json_stream import JsonStream
-from kvnode.tools.bulk.importing.tables import Columns, join_key
+from kvnode.tools.bulk.importing.tables import Columns, advice_for_repeats, join_key
 from kvnode.tools.bulk.jsonl import Line
 
 _MEMBERS_MAX = 100_000
@@ -43,11 +43,11 @@ class RecordParser:
         self._keys = columns.keys or ("key",)
         self._values = columns.values
         self._value_bytes_max = value_bytes_max
-        self._has_suggestion = False
-        self.doubts: list[str] = []
-        """The warning that no record has the expiry's field. The first record that has it clears the list."""
-        if columns.expiry is not None:
-            self.doubts.append(f"--expiry-column {jsonl.field_names([columns.expiry])} matched no record")
+        self._other_names: list[str] = []
+        """The fields of the latest record that are neither its key nor its expiry."""
+        self._has_found_expiry = False
+        self._has_missed_expiry = False
+        self._likely_expiry: str | None = None
 
     def describe(self) -> str:
         """Return a text for the user that says which fields of a record become the key and the value."""
@@ -55,6 +55,19 @@ class RecordParser:
         fields = jsonl.field_names(self._values) if self._values else "the other fields"
         text = f"JSON records, key from field {jsonl.field_names(self._keys)}, value from {shape}{fields}"
         return text if self._expiry is None else f"{text}, expiry from {jsonl.field_names([self._expiry])}"
+
+    def gaps(self) -> list[str]:
+        """Return a message if none of the parsed records has the expiry's field, which is then probably misspelled."""
+        if self._expiry is None or self._has_found_expiry or not self._has_missed_expiry:
+            return []
+        gap = f"--expiry-column {jsonl.field_names([self._expiry])} matched no record"
+        if self._likely_expiry is not None:
+            gap += f"; if {jsonl.field_names([self._likely_expiry])} holds the expiry, import again with that name"
+        return [gap]
+
+    def advise_on_repeats(self) -> str:
+        """Return the advice for records that have the same key."""
+        return advice_for_repeats(self._keys, self._other_names)
 
     def parse(self, raw: bytes) -> Line:
         """Parse one record. Raises InvalidRequest."""
@@ -71,6 +84,7 @@ class RecordParser:
         expiry_at = self._find_expiry(names)
         keys = [_index(names, name) for name in self._keys]
         others = [at for at in range(len(names)) if at not in keys and at != expiry_at]
+        self._other_names = [names[at] for at in others]
         chosen = [_index(names, name) for name in self._values] or others
         if len(self._values) == 1:
             value = fields[chosen[0]][1]
@@ -83,8 +97,8 @@ class RecordParser:
                 expires_ms=expiry.parse(names[expiry_at], json.loads(text) if text[0] == '"' else text)
             )
         if self._expiry is not None:
-            self._note(f"some records have no field {jsonl.field_names([self._expiry])}, and get the store's TTL")
-        elif not self._has_noted_unused and (unused := expiry.notice_of_unused(names[at] for at in others)):
+            self._note(f"some records have no field {jsonl.field_names([self._expiry])}, and get the default TTL")
+        elif not self._has_noted_unused and (unused := expiry.notice_of_unused(self._other_names)):
             self._has_noted_unused = True
             self._note(unused)
         return line
@@ -94,11 +108,11 @@ class RecordParser:
         if self._expiry is None:
             return None
         if self._expiry.casefold() in map(str.casefold, names):
-            self.doubts.clear()
+            self._has_found_expiry = True
             return _index(names, self._expiry)
-        if self.doubts and not self._has_suggestion and (likely := expiry.likely_field(self._expiry, names)):
-            self._has_suggestion = True
-            self.doubts[0] += f"; if {jsonl.field_names([likely])} holds the expiry, import again with that name"
+        self._has_missed_expiry = True
+        if not self._has_found_expiry and self._likely_expiry is None:
+            self._likely_expiry = expiry.likely_field(self._expiry, names)
         return None
 
     def _without_unused_fields(self, raw: bytes) -> bytes:

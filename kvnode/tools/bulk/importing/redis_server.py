@@ -169,15 +169,13 @@ class RedisServer:
         return replies
 
     def doubts(self) -> list[str]:
-        """Return warnings that this server may lack some data, for example because it is a replica or a shard."""
+        """Return warnings that this server may lack some data, for example because it is a replica."""
         found = []
         if "run_id" not in self.info:
             found.append(
                 "the server refuses INFO or reports no run_id, so it may be a replica, a shard or a proxy; grant the"
                 " Redis user +info, or connect without a proxy"
             )
-        if self.info.get("cluster_enabled"):
-            found.append("the server is one node of a Redis Cluster, with only its own keys; import from each primary")
         if self._is_replica:
             found.append("the server is a replica, which may lack the latest writes; import from the primary")
         return found

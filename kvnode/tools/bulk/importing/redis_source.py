@@ -70,6 +70,7 @@ class _Key:
     """The approximate number of bytes of the value."""
     error: Exception | None = None
     """The reason why the key cannot be imported."""
+    has_expiring_fields: bool = False
 
     @property
     def size_max(self) -> int:
@@ -161,8 +162,12 @@ class RedisSource:
         if others := [name[2:] for name in info if re.fullmatch(r"db\d+", name) and name != f"db{self._server.db}"]:
             self._note(f"other databases have keys, which are not imported: {', '.join(others)}")
         keyspace = info.get(f"db{self._server.db}", {})
-        if keyspace.get("subexpiry") or keyspace.get("keys_with_volatile_items"):  # Redis 7.4 and Valkey 9
-            self._note("some hashes have fields with their own expiry times; those times are not imported")
+        # Redis 7.4 and Valkey 9 let single fields of a hash expire.
+        self._may_expire_fields = bool(keyspace.get("subexpiry") or keyspace.get("keys_with_volatile_items"))
+        if info.get("cluster_enabled"):
+            self._gaps.append(
+                "the server is one node of a Redis Cluster, with only its own keys; import from each primary"
+            )
 
     def close(self) -> None:
         """Close the connection."""
@@ -181,7 +186,7 @@ class RedisSource:
         keys = "all keys" if options.match is None else f"the keys that match {options.match!r:.80}"
         description = f"a Redis database: {keys}, {values}"
         return Input(
-            buffer.entries(), "redis", description, pending=buffer.pending, doubts=self._doubts, gaps=self._gaps
+            buffer.entries(), "redis", description, pending=buffer.pending, doubts=self._doubts, gaps=self._gaps.copy
         )
 
     def _batches(self) -> Iterator[list[Entry]]:
@@ -288,6 +293,7 @@ class RedisSource:
             commands += [("PTTL", key.name)] if is_paged else [(read, key.name, *arguments), ("PTTL", key.name)]
         replies += self._run(commands)
         now_ms = round(self._offset_ms + time.monotonic() * 1000)  # taken afterwards, so that no key expires early
+        self._find_expiring_fields(keys, replies[::2])
         for key, value, ttl_ms in zip(keys, replies[::2], replies[1::2], strict=True):
             if isinstance(ttl_ms, Exception):
                 value, ttl_ms = ttl_ms, 0
@@ -295,7 +301,19 @@ class RedisSource:
                 value = None
             elif ttl_ms > TTL_MS_MAX:
                 self._note("some keys expire in more than 100 years; they are stored without an expiry time")
-            yield self._entry(key, value, now_ms + ttl_ms if 0 <= ttl_ms <= TTL_MS_MAX else jsonl.NEVER)
+            yield self._entry(key, key.error or value, now_ms + ttl_ms if 0 <= ttl_ms <= TTL_MS_MAX else jsonl.NEVER)
+
+    def _find_expiring_fields(self, keys: list[_Key], values: list[Any]) -> None:
+        if not self._may_expire_fields:
+            return
+        pairs = zip(keys, values, strict=True)
+        hashes = [(key, value) for key, value in pairs if key.type == "hash" and isinstance(value, dict) and value]
+        replies = self._run(("HPTTL", key.name, "FIELDS", len(fields), *fields) for key, fields in hashes)
+        for (key, _), ttls_ms in zip(hashes, replies, strict=True):
+            if isinstance(ttls_ms, Exception):
+                key.error = ttls_ms
+            else:  # -1 means no expiry, and -2 that the field has gone since it was read
+                key.has_expiring_fields = any(ttl_ms >= 0 for ttl_ms in ttls_ms)
 
     def _read_in_pages(self, key: _Key) -> Any:
         """Return the elements of a collection, or the exception that describes why it cannot be imported."""
@@ -329,25 +347,28 @@ class RedisSource:
     def _entry(self, key: _Key, value: Any, expires_ms: int) -> Entry:
         number = next(self._numbers)
         shown = sanitize_line(key.name[:200].decode(errors="backslashreplace"))
-        return Entry(number, number, partial(self._parse, key.name, key.type, value, expires_ms), f'key "{shown}"')
+        return Entry(number, number, partial(self._parse, key, value, expires_ms), f'key "{shown}"')
 
-    def _parse(self, name: bytes, type_: str, value: Any, expires_ms: int) -> Line:
+    def _parse(self, source: _Key, value: Any, expires_ms: int) -> Line:
         if isinstance(value, Exception):
             has_changed = str(value).startswith("WRONGTYPE")
             raise InvalidRequest(
                 "its type changed during the import; import it again" if has_changed else self._server.describe(value)
             )
-        key = _text(name, "the key")
+        key = _text(source.name, "the key")
         if value is None:  # it has expired or was deleted since SCAN listed it
             return Line(key, b"", expires_ms=1)
         if convert := self._options.convert:
             key, value = django_entries.convert(
                 key, value, convert, self._value_bytes_max, self._note, self._options.serializer
             )
-        elif type_ == "string":
+        elif source.type == "string":
             value = jsonl.parse_untyped(value, self._options.kind, self._value_bytes_max, self._note)
         else:
-            value = jsonl.compact(_collection(type_, value))
+            value = jsonl.compact(_collection(source.type, value))
+        if source.has_expiring_fields:
+            lost = "some fields of the hash have their own expiry times"
+            return Line(key, value, expires_ms=None if expires_ms == jsonl.NEVER else expires_ms, lost_expiry=lost)
         return Line(key, value, expires_ms=expires_ms)
 
 

@@ -10,8 +10,9 @@ from __future__ import annotations
 import csv
 import io
 import re
+import shlex
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from itertools import islice
 from typing import IO, Any, NamedTuple
@@ -72,6 +73,13 @@ class Columns(NamedTuple):
             escapes = re.compile(rf'(\\["\\\r\n{re.escape(delimiter)}])|\\')
             lines = (escapes.sub(lambda found: found[1] or r"\\", line) for line in lines)
         return csv.reader(lines, delimiter=delimiter, **dialect)
+
+
+def advice_for_repeats(keys: Iterable[str], others: Collection[str]) -> str:
+    """Suggest a further key column, for rows that have the same cells in the columns `keys`."""
+    options = " ".join(f"--key-column {shlex.quote(name):.80}" for name in keys)
+    candidates = f" (the others are {jsonl.field_names(others)})" if others else ""
+    return f"if the key lacks a column{candidates}, pass {options} --key-column NAME"
 
 
 def join_key(parts: list[str]) -> str:
@@ -315,6 +323,12 @@ class TableReader:
         text += "" if self._expiry is None else f", expiry from {self._names([self._expiry])}"
         text += f", quoting {self._columns.quoting}" if self._columns.quoting else ""
         return text + (f", ignoring {self._names(self._ignored)}" if self._ignored else "")
+
+    def advise_on_repeats(self) -> str:
+        """Return the advice for rows that have the same key."""
+        names = self._header.names
+        others = [name for at, name in enumerate(names) if name and at not in self._keys and at != self._expiry]
+        return advice_for_repeats([names[at] for at in self._keys], others)
 
     def entries(self, stream: IO[str]) -> Iterator[Entry]:
         """Yield an entry for each non-empty row below the header.

@@ -162,3 +162,11 @@ async def test_lines_stay_in_order_if_a_write_is_cancelled():
     resumed.set()
     await second
     assert written == ["a", "b"]
+
+
+@pytest.mark.parametrize(("text", "options", "code"), [(b"", {}, 2), (b"", {"allow_partial": True}, 0), (b"[]", {}, 0)])
+async def test_an_empty_pipe_is_taken_for_a_failed_export(cluster, text, options, code):
+    with pipe(1) as (reading, writing):
+        writing.write(text)
+        writing.close()
+        assert (await start_import(cluster, reading, **options)).exit_code == code

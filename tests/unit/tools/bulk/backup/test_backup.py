@@ -201,6 +201,6 @@ async def test_the_counters_that_a_restore_creates_are_not_reported_as_keys(
     await kv.put("k", 1, w=3)
     before = await backup.take(kv, file, 1.0, require_snapshot=False)
     await restored(new, file)
-    after = await backup.take(await new.connect(), file, 1.0)
+    after = await backup.take(await new.connect(), file, 1.0, require_snapshot=False)
     assert after.describe_keys() == before.describe_keys() == "1 key ('default' 1)"
     assert after.stores["default"].keys == 2  # a restore of any release expects the number of lines here

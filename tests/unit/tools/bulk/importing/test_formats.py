@@ -98,7 +98,7 @@ def test_consul_values_are_bytes_and_dropped_flags_are_reported() -> None:
 def test_etcd_keys_and_values_are_decoded_and_dropped_leases_are_reported() -> None:
     for text in (ETCD, json.dumps(json.loads(ETCD), indent=2, sort_keys=True)):
         assert values(text) == {"foo": b"bar", "empty": b""}
-        assert "etcd lease" in read(text)[2][0]
+        assert ["etcd lease" in line.lost_expiry for line in read(text)[1]] == [True, False]
     assert read('{"header":{"cluster_id":1,"revision":1}}')[:2] == ("etcd", [])
 
 
@@ -277,7 +277,6 @@ REFUSED = {
     "line 2: not valid CSV": 'key,value\na,"1\nb,2\n',
     "line 2: not UTF-8.*--encoding": b"key,value\na,\xe9\n",
     "neither JSON nor CSV": "hello\n",
-    "without --limit": ETCD.replace('"count"', '"more":true,"count"'),
     "without --count-only": '{"header":{"revision":1},"count":2}',
     "several Consul namespaces": CONSUL.replace('"flags": 0', '"flags": 0, "namespace": "n"'),
     "gzip data is truncated": gzip.compress(LINES.encode())[:-9],
@@ -592,7 +591,7 @@ def test_a_dynamodb_scan_without_its_last_page_may_be_incomplete(last_page, gaps
     text = json.dumps({"Items": ITEMS, "LastEvaluatedKey": ITEMS[1]}) + last_page
     found = formats.read(io.BytesIO(text.encode()), "-", ReadOptions(columns=BY_ID), LIMIT, print)
     assert len(list(found.entries)) == 2
-    assert len(found.gaps) == gaps
+    assert len(found.gaps()) == gaps
 
 
 def test_json_that_only_resembles_dynamodbs_is_unchanged():
@@ -651,7 +650,7 @@ def test_a_later_dynamodb_batch_does_not_hide_unprocessed_keys():
     replies = [{"Responses": {"shop": ITEMS}, "UnprocessedKeys": left} for left in ({"shop": {"Keys": ITEMS}}, {})]
     found = formats.read(io.BytesIO(json.dumps(replies).encode()), "-", ReadOptions(columns=BY_ID), LIMIT, print)
     assert len(list(found.entries)) == 4
-    assert "UnprocessedKeys" in found.gaps[0]
+    assert "UnprocessedKeys" in found.gaps()[0]
 
 
 @pytest.mark.parametrize("columns", [Columns(), BY_ID])

@@ -14,7 +14,11 @@ from support.scripted_cluster import ScriptedCluster
 from kvclient.errors import AccessDenied, OutcomeUnknown, QuorumUnreachable
 from kvclient.net.addressing.addresses import parse_seeds
 from kvnode.tools.admin.target import Target
-from kvnode.tools.bulk.importing import importer
+from kvnode.tools.bulk.importing import importer, seen_keys
+
+
+def own_lines(keys: str) -> str:
+    return "".join(json.dumps({"key": key, "value": 1}) + "\n" for key in keys)
 
 
 @pytest.fixture
@@ -117,11 +121,11 @@ async def test_an_unknown_outcome_after_a_lost_quorum_is_retried_until_the_timeo
     assert (report.written, report.unknown) == (1, 0)
 
 
-@pytest.mark.parametrize(("kind", "is_complete"), [("doubts", True), ("gaps", False)])
-def test_only_keys_that_are_known_to_be_missing_change_the_json_field_complete(kind: str, is_complete: bool) -> None:
+@pytest.mark.parametrize(("kind", "code", "verdict"), [("doubts", 0, "may be incomplete"), ("gaps", 2, "incomplete")])
+def test_only_data_that_is_known_to_be_missing_fails_an_import(kind: str, code: int, verdict: str) -> None:
     report = importer.Report("default", is_complete=True, **{kind: ["a cause"]})
-    assert report.stats()["complete"] is is_complete
-    assert report.conclude().endswith("may be incomplete: a cause")
+    assert (report.exit_code, report.stats()["complete"]) == (code, not code)
+    assert f"; {verdict}: a cause" in report.conclude()
 
 
 async def test_truncated_input_is_incomplete_even_with_keep_going(cluster: ScriptedCluster, tmp_path: Path) -> None:
@@ -152,15 +156,16 @@ async def test_keep_going_resumes_a_long_import_at_its_invalid_line(cluster: Scr
     ("text", "ending"),
     [
         ("key,value\na,1\nb,2\n", "; complete"),
-        ("key,value\na,1\nb,2\na,3\na,4\n", "; 2 repeated an earlier key, whose last value wins; complete"),
-        ("key,value\na,1\nb,2\nc,3\na,4\n", "; at least 1 repeated an earlier key, whose last value wins; complete"),
+        ("key,value\na,1\nb,2\na,3\na,4\n", "; incomplete: 2 lines overwritten"),
+        (own_lines("abaa"), "; 2 repeated an earlier key, whose last value wins; complete"),
+        (own_lines("abca"), "; at least 1 repeated an earlier key, whose last value wins; complete"),
         ("key,value\na,1\nb\n", "; incomplete: 1 line skipped"),
         ('{"backup":{}}\n{"key":"a","value":1}\n{"end_of_backup":{}}\n', "; complete"),
-        ('{"backup":{}}\n{"key":"a","value":1}\n', "lacks a backup's last line; copy it again"),
+        ('{"backup":{}}\n{"key":"a","value":1}\n', "if the input is meant to be a part, pass --allow-partial"),
     ],
 )
 async def test_an_import_ends_by_saying_whether_it_is_complete(cluster, tmp_path, monkeypatch, text, ending) -> None:
-    monkeypatch.setattr(importer, "KEYS_REMEMBERED_MAX", 2)
+    monkeypatch.setattr(seen_keys, "IN_MEMORY_MAX", 2)
     (tmp_path / "data").write_text(text)
     assert (await run(cluster, tmp_path / "data", keep_going=True)).conclude().endswith(ending)
 
