@@ -35,7 +35,7 @@ def _checked_delimiter(context: click.Context, parameter: click.Parameter, given
 
 def _checked_ttl(context: click.Context, parameter: click.Parameter, ttl: Ttl | None) -> Ttl | None:
     try:
-        parse_ttl_ms(ttl)
+        parse_ttl_ms("never" if ttl is None else ttl)
     except InvalidRequest as error:
         raise click.BadParameter(str(error)) from error
     return ttl
