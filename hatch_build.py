@@ -74,6 +74,7 @@ COMPILED = (
     "kvnode/server/repair/catch_up.py",
     "kvnode/server/repair/delete_bursts.py",
     "kvnode/server/repair/due_index.py",
+    "kvnode/server/repair/index_pruner.py",
     "kvnode/server/repair/row_walker.py",
     "kvnode/server/repair/txn_recovery.py",
     "kvnode/server/replica/**/*.py",

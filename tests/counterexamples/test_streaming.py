@@ -433,6 +433,8 @@ def a_write_after_a_partial_removal_survives(*, is_entry_first: bool) -> None:
         late.release()
         world.run(1.0)
         claim(world.register(d, "k").latest.overlay, "the new replica dropped the write")
+    # The new primary checks the tombstone at once. Its round would find the write, and so repair any harm.
+    catch(world, m.PrepareBatch, source=d, optional=True)
     world.end()
     late.release()
     world.run(5.0)

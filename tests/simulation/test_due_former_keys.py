@@ -26,29 +26,24 @@ def config(*, hash_tags: bool) -> Config:
 @pytest.mark.slow
 @inside(lambda: serving(config(hash_tags=False)))
 async def test_a_restarted_node_drops_the_entry_of_a_former_row_key(world: SimWorld) -> None:
-    # A replica stands in for the primary, and indexes a key. The key is purged, and the empty store gets hash tags,
-    # which make that replica the primary of the key's name. The replica restarts before its entry is due.
+    # A node has indexed a key, which has been purged since. The empty store gets hash tags, which make that node the
+    # primary of the key's name in another partition. After a restart, the entry is due before the pruner finds it.
     view = world.hosts[0].node.view
-    primary, stand_in, _ = view.of(b"s\0{0}").owners
-    tag = next(tag for tag in count() if view.of_partition("s", name_hash(b"s\0%d" % tag) % 16).owners[0] == stand_in)
-    names = (f"{{{tag}}}{number}" for number in count())
-    key = next(name for name in names if view.of(f"s\0{name}".encode()).owners[:2] == (primary, stand_in))
-    await world.stop(primary)
-    async with kvclient.connect(world.addresses, timeout=1) as kv:
-        await asyncio.sleep(2)
-        await kv.store("s").put(key, 1, ttl=90, w=1)
-        await asyncio.sleep(1)
-        world.start(primary)
-        await asyncio.sleep(5)
-        await kv.store("s").delete(key, w=1)
-        await asyncio.sleep(70)
+    tag = next(tag for tag in count() if view.of_partition("s", name_hash(b"s\0%d" % tag) % 16).owners[0] == 0)
+    names = (b"s\0{%d}%d" % (tag, number) for number in count())
+    key = next(view.of(name).prefix + name for name in names if view.of(name).owners[0] != 0)
+    async with kvclient.connect(world.addresses) as kv:
         request = store_settings.message(m.SET_STORES, store_tables.to_tables(config(hash_tags=True).stores))
-        reply = await kv._pool.links[world.hosts[stand_in].name].send_request(request, world.loop.now_s + 10)
+        reply = await kv._pool.links[world.hosts[0].name].send_request(request, world.loop.now_s + 10)
         assert not store_settings.parse_reply(reply.stats).refused
-    await world.stop(stand_in)
-    world.start(stand_in)
+    await world.stop(0)
+    world.start(0)
     await world.serving()
-    assert list(world.hosts[stand_in].engine.scan_meta("due/value/"))
-    await asyncio.sleep(20)
-    assert not list(world.hosts[stand_in].engine.scan_meta("due/"))
-    assert world.hosts[stand_in].node.background.purge.stats()["waiting"] == 0
+    await asyncio.sleep(1)
+    host = world.hosts[0]
+    host.node.background.purge._queue._index.add(key, host.clock.wall_ms() + 1000, holds_value=True)
+    await asyncio.sleep(0.5)
+    assert list(host.engine.scan_meta("due/value/"))
+    await asyncio.sleep(2)
+    assert not list(host.engine.scan_meta("due/"))
+    assert host.node.background.purge.stats()["waiting"] == 0

@@ -77,6 +77,18 @@ class _Write:
         self.value = value
 
 
+class IndexEntry:
+    """One entry, as `DueIndex.entries_after` has found it."""
+
+    def __init__(self, name: str, keys: list[bytes], *, holds_value: bool, anchored_ms: int) -> None:
+        self.name = name
+        self.keys = keys
+        """Only an entry in a store's lane has more than one."""
+        self.holds_value = holds_value
+        self.anchored_ms = anchored_ms
+        """In a store's lane, the start of the keys' grace period. Otherwise 0."""
+
+
 class DueIndex:
     """This node's due index. Its methods raise DamagedRow if an entry is corrupt."""
 
@@ -87,6 +99,8 @@ class DueIndex:
         self._tombstones = _Lane(_TOMBSTONES)
         self._graces: dict[str, _Lane] = {}
         self._unwritten: dict[str, _Write] = {}
+        self.writes_begun = self.writes_ended = 0
+        """Writes end in the order in which they began, and only then does a scan see them."""
         self._find_grace_lanes()
 
     def _find_grace_lanes(self) -> None:
@@ -142,15 +156,19 @@ class DueIndex:
         if item in packed and key in _unpack(packed):  # one key can also be a part of another
             return True
         # The entry of a value that was deleted long before its expiry would outlast the key.
+        self.remove(key)
+        if not self._engine.writable:
+            return False
+        self._write(name, packed + item, lane)
+        return True
+
+    def remove(self, key: bytes) -> None:
+        """Undo `add`."""
         text = key.decode(_KEY_AS_TEXT)
         old_name = self._entry_of(text)
         if old_name and self._engine.has_reserve:
             self._write(_POINTERS + text, None, None)
             self._write(old_name, None, None)
-        if not self._engine.writable:
-            return False
-        self._write(name, packed + item, lane)
-        return True
 
     def remove_anchored(self, key: bytes, anchored_ms: int) -> None:
         """Undo `add_anchored`, because a write has ended the tombstone's grace period."""
@@ -215,6 +233,46 @@ class DueIndex:
                 self._write(name, None, None)
         return taken
 
+    # -- pruning
+
+    @property
+    def may_remove(self) -> bool:
+        """Whether the log has room for removals (R68)."""
+        return self._engine.has_reserve
+
+    def entries_after(self, after: str, count: int) -> list[IndexEntry]:
+        """Return the first entries of all lanes whose names follow `after`, with about `count` keys in all."""
+        found: list[IndexEntry] = []
+        for lane in sorted([self._values, self._tombstones, *self._graces.values()], key=_prefix):
+            if after > lane.prefix + _NEVER:
+                continue
+            with closing(self._engine.scan_meta(lane.prefix, after=max(after, lane.first[:-1]))) as entries:
+                for name, stored in entries:
+                    if count <= 0:
+                        return found
+                    write = self._unwritten.get(name)
+                    packed = stored if write is None else write.value
+                    if packed is not None:
+                        found.append(self._parse(lane, name, packed))
+                        count -= len(found[-1].keys)
+        return found
+
+    def _parse(self, lane: _Lane, name: str, packed: bytes) -> IndexEntry:
+        if packed:
+            return IndexEntry(name, _unpack(packed), holds_value=False, anchored_ms=lane.time_ms(name))
+        key = lane.suffix(name).encode(_KEY_AS_TEXT)
+        return IndexEntry(name, [key], holds_value=lane is self._values, anchored_ms=0)
+
+    def keep_only(self, entry: IndexEntry, kept: list[bytes]) -> None:
+        """Remove the other keys from an entry that was just found. Remove the entry if no pointer names it."""
+        if entry.anchored_ms:
+            if len(kept) < len(entry.keys):
+                self._write(entry.name, b"".join([_pack(key) for key in kept]) or None, None)
+        elif self._entry_of(entry.keys[0].decode(_KEY_AS_TEXT)) != entry.name:
+            self._write(entry.name, None, None)  # a crash has kept only one of two writes; the row walk adds both
+        elif not kept:
+            self.remove(entry.keys[0])
+
     # -- the engine
 
     def _read(self, name: str) -> bytes | None:
@@ -224,6 +282,7 @@ class DueIndex:
     def _write(self, name: str, value: bytes | None, lane: _Lane | None) -> None:
         """Store or, for None, remove a metadata value. `lane` is the lane to which this adds an entry, if any."""
         write = self._unwritten[name] = _Write(value)
+        self.writes_begun += 1
         on_written = partial(self._on_written, name, write, lane)
         if value is None:
             self._engine.remove_meta(name, sync=False, callback=on_written)
@@ -231,6 +290,7 @@ class DueIndex:
             self._engine.put_meta(name, value, sync=False, callback=on_written)
 
     def _on_written(self, name: str, write: _Write, lane: _Lane | None) -> None:
+        self.writes_ended += 1
         if self._unwritten.get(name) is write:
             del self._unwritten[name]
         # Only now does a scan see the entry. It may precede all taken ones, for example if the clock was set back.
@@ -251,6 +311,10 @@ def _unpack(packed: bytes) -> list[bytes]:
         end = start + (packed[end] << 8 | packed[end + 1])
         keys.append(packed[start:end])
     return keys
+
+
+def _prefix(lane: _Lane) -> str:
+    return lane.prefix
 
 
 def _first_due_ms(lane_and_delay: tuple[_Lane, int]) -> int:

@@ -26,6 +26,7 @@ from kvnode.core.model.record import KeyState
 from kvnode.core.purge_plan import NEVER_MS, due_time_ms, has_value, is_in_grace
 from kvnode.server.cluster.view import View
 from kvnode.server.repair.due_index import Due, DueIndex
+from kvnode.server.repair.index_pruner import IndexPruner
 from kvnode.server.repair.purge_roles import PurgeRoles
 from kvnode.server.repair.row_walker import ROWS
 from kvnode.server.runtime import Runtime
@@ -101,6 +102,7 @@ class PurgeQueue:
         view: View,
         roles: PurgeRoles,
         index: DueIndex,
+        pruner: IndexPruner,
         request_walk: RequestWalk,
         runtime: Runtime,
         limits: Limits,
@@ -108,6 +110,7 @@ class PurgeQueue:
         self._view = view
         self._roles = roles
         self._index = index
+        self._pruner = pruner
         self._request_walk = request_walk
         self._clock = runtime.clock
         self._rng = runtime.rng
@@ -213,9 +216,19 @@ class PurgeQueue:
         self._index.remove_anchored(key, anchored_ms)
         self._upcoming.discard(key)
 
-    def tick(self) -> None:
+    def drop_entry(self, key: bytes) -> None:
+        """Remove the entry that `key` had in the index before its tombstone was anchored."""
+        self._index.remove(key)
+        self._upcoming.discard(key)
+
+    def request_pruning(self) -> None:
+        """Look through the whole index for entries that are no longer needed."""
+        self._pruner.request()
+
+    def tick(self, *, is_idle: bool) -> None:
         """Queue the indexed keys that are about to be due, and schedule the noticed ones."""
         if not self._is_index_behind:
+            self._upcoming.difference_update(self._pruner.tick(is_idle=is_idle))
             # Taking the keys of a whole interval at once needs fewer scans, and shows which values are due together.
             until_ms = round(1000 * _rounded(self._clock.wall_ms() / 1000))
             self._queue_taken(self._index.take_values(until_ms, self._wanted(self._values)), holds_value=True)
@@ -283,16 +296,21 @@ class PurgeQueue:
             self._tracked[key].blocker = -1
         now_ms = self._clock.wall_ms()
         due_ms = self.due_ms(key, key_state)
-        if due_ms == NEVER_MS:
+        is_far = due_ms > now_ms + _KEPT_MS
+        holds_value = has_value(key_state)
+        # This node may have lost its role while the key was in memory, and the pruning that followed may be over.
+        if due_ms == NEVER_MS or (is_far and not self._roles.is_responsible(key, holds_value=holds_value)):
             self.forget(key)
-        elif is_in_grace(key_state) and due_ms > now_ms + _KEPT_MS:
+        elif is_far and is_in_grace(key_state):
             self.forget(key)
             if self._index.add_anchored(key, key_state.anchored_ms):
                 self._on_indexed(key, due_ms - now_ms)
             else:
                 self._leave_to_walk(key, due_ms)
         else:
-            self._schedule(key, max(due_ms, now_ms + wait_ms_min), holds_value=has_value(key_state))
+            if key_state.anchored_ms and not holds_value:  # as in `add_anchored`, which this tombstone skips
+                self.drop_entry(key)
+            self._schedule(key, max(due_ms, now_ms + wait_ms_min), holds_value=holds_value)
 
     def retry(self, key: bytes, *, holds_value: bool = False) -> None:
         """Check `key` again after about `_RETRY_S`, because its purge cannot proceed now."""

@@ -24,6 +24,16 @@ def may_be_last_copy(placement: Placement, key_state: KeyState) -> bool:
     return placement.is_local and is_settled(key_state)
 
 
+class RoleChange:
+    """What a new epoch, or a change in the health of a peer, means for this node's queue."""
+
+    def __init__(self, to_walk: list[bytes], *, may_have_lost: bool) -> None:
+        self.to_walk = to_walk
+        """The prefixes of the partitions whose keys the queue may lack."""
+        self.may_have_lost = may_have_lost
+        """Whether the queue may hold keys for which this node no longer has a role."""
+
+
 class PurgeRoles:
     """This node's role in the purge of each key, by the current ring and the health of its peers."""
 
@@ -31,6 +41,10 @@ class PurgeRoles:
         self._peers = peers
         self._view = peers.view
         self._registers = registers
+        self._led = self._primary_partitions()
+        """The partitions whose primary this node was at the last `follow`, or else at its start."""
+        self.replaces_any = False
+        """Whether this node replaced some primary at the last `follow`."""
 
     def is_responsible(self, key: bytes, *, holds_value: bool) -> bool:
         """Return whether this node is the key's primary, or must free its value in the primary's place."""
@@ -57,7 +71,21 @@ class PurgeRoles:
             return False
         return not may_be_last_copy(placement, self._registers.known(key))
 
-    def replaced_partitions(self) -> list[bytes]:
+    def follow(self, *, is_new_epoch: bool) -> RoleChange:
+        """Compare this node's roles with those at the previous call."""
+        led = self._primary_partitions() if is_new_epoch else self._led
+        replaced = self._replaced_partitions()
+        change = RoleChange([*sorted(led - self._led), *replaced], may_have_lost=is_new_epoch or self.replaces_any)
+        self._led = led
+        self.replaces_any = bool(replaced)
+        return change
+
+    def _primary_partitions(self) -> set[bytes]:
+        """Return the prefixes of the partitions whose primary this node is, in any store."""
+        placements = [each for by_replicas in self._view.ranges for each in by_replicas.values()]
+        return {each.prefix for each in placements if each.is_local and self.is_primary(each)}
+
+    def _replaced_partitions(self) -> list[bytes]:
         """Return the prefixes of the partitions whose values this node frees for a primary that is down or degraded."""
         view = self._view
         # Stores with equally many replicas have the same ones.

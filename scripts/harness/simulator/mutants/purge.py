@@ -18,7 +18,9 @@ from kvnode.server.cluster.view import View
 from kvnode.server.coordinator import optimistic_reads
 from kvnode.server.coordinator.eventual import read_fanout, reads
 from kvnode.server.repair.anti_entropy import responder
+from kvnode.server.repair.index_pruner import IndexPruner
 from kvnode.server.repair.purge import Purge
+from kvnode.server.repair.purge_roles import PurgeRoles
 from kvnode.server.repair.purge_steps import PurgeSteps
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.batch_acks import BatchAcks
@@ -29,6 +31,14 @@ from scripts.harness.simulator.patching import Patcher
 
 def waiting_records_are_not_read_again(patch: Patcher) -> None:
     patch.setattr(responder, "_REREAD_AFTER_S", float("inf"))
+
+
+def new_primary_waits_for_the_full_walk(patch: Patcher) -> None:
+    patch.setattr(PurgeRoles, "_primary_partitions", lambda roles: set())
+
+
+def index_is_never_pruned(patch: Patcher) -> None:
+    patch.setattr(IndexPruner, "request", lambda pruner: None)
 
 
 def expiry_skips_its_prepare(patch: Patcher) -> None:

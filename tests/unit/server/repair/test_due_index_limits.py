@@ -59,15 +59,14 @@ def test_a_key_can_be_added_after_a_crash_between_its_entry_and_its_pointer(chan
 
 @pytest.mark.patches
 def test_the_values_of_another_primary_leave_the_index_unread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """R192: a replica has stood in for the primary, and a tick takes hundreds of entries, whatever their rows' size."""
-    world = World(3, store=StoreConfig("default", replicas=3, bytes_max=1 << 30), limits=LIMITS)
+    """R192: the pruner has not reached these entries, and a tick takes hundreds, whatever their rows' size."""
+    world = World(3, limits=LIMITS)
     a, b, _ = world.owners("k")
-    world.crash(a)
-    write(world, b"v", b, ttl_ms=10_000)
-    world.run(1.0)
-    world.restart(a)
-    world.run(8.0)
+    write(world, b"v", a, ttl_ms=60_000)
+    world.run(5.0)
     host = world.hosts[b]
+    host.node.background.purge._queue._index.add(world.row_key("k"), world.now_ms() + 800, holds_value=True)
+    world.run()
     assert list(host.engine.scan_meta("due/value/"))
     read: list[bytes] = []
     known = host.node.registers.known
