@@ -40,12 +40,14 @@ from kvnode.config.tables import (
     DEFAULT_STORE,
     GC_GRACE_MIN_S,
     OWN_FIELDS,
+    TOKEN_VARIABLE,
     ClusterTable,
     GatewayConfig,
     Limits,
     MetricsConfig,
     NodeConfig,
     StoreConfig,
+    api_token,
     check_bare_host,
     is_loopback,
     keys_applied_by,
@@ -169,6 +171,15 @@ class Config:
                 f'the gateway connects as user "{self.gateway.user}", which the cluster file does not define; add'
                 f" [users.{self.gateway.user}], or start without a gateway"
             )
+
+    def missing_api_token(self) -> str:
+        """Return why no gateway may start if the cluster has users and no API token is set, or else "" (S4)."""
+        if self.security.clients != "users" or api_token():
+            return ""
+        return (
+            f'the cluster has users, and a gateway without a token would let any caller act as "{self.gateway.user}";'
+            f" set {TOKEN_VARIABLE} or {TOKEN_VARIABLE}_FILE to a token that callers must send"
+        )
 
     @property
     def is_local(self) -> bool:

@@ -37,7 +37,7 @@ class SecurityConfig:
     """The [security] table: which clients may connect, where the certificates are, and what is audited."""
 
     clients: str = choice("local", "users", "open")
-    """Which clients may connect: "local" (any on this machine), "users" (only [users.*], over TLS) or "open" (any)."""
+    """Who may connect: "local" (the node's own account and root), "users" ([users.*], over TLS) or "open" (any)."""
     certs: str = text(0, 4096, "")
     """Certificate directory, relative to the cluster file. If empty, it is `certs` in `data_dir`."""
     ca: str = text(1, 255, "ca.pem")

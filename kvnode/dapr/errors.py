@@ -226,8 +226,8 @@ def no_shutdown() -> StateError:
     )
 
 
-def cross_site_request(reason: str) -> StateError:
-    """Return the error for a request sent by a web page from another site."""
+def refused_caller(reason: str) -> StateError:
+    """Return the error for a request from another account, or from a web page of another site."""
     return StateError(Kind.DENIED, reason)
 
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kvclient import Consistency
+from kvnode.util.accounts import AccountCheck
 
 TYPE = "state.kvnode"
 """The Dapr component type of a kvnode state store."""
@@ -75,7 +76,9 @@ class GatewaySettings:
     tls: tuple[Path, Path] | None = None
     """The paths of the server certificate and its private key. None disables TLS."""
     token: str = field(default="", repr=False)
-    """The token that callers must send as `dapr-api-token`. "" disables authentication."""
+    """The token that callers must send as `dapr-api-token`. With "", they need none."""
+    accounts: AccountCheck | None = None
+    """The check of each caller's account (S17), or None if any account may call."""
     allow_shutdown: bool = False
     """Whether a request may stop the gateway (`POST /v1.0/shutdown`)."""
     ignore_shutdown: bool = False

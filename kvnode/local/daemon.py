@@ -152,6 +152,8 @@ def cluster(
         if idle:
             tails = "".join(reply["last_words"].get(name, "") for name in idle)
             raise LocalError(f"{', '.join(idle)} did not start serving{tails}")
+        if with_gateway and reply["gateway"] is None:
+            raise LocalError(f"the gateway was not started: {config.missing_api_token()}")
         yield statefile.running(directory)
     finally:
         if statefile.is_supervised(directory):

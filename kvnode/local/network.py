@@ -25,6 +25,7 @@ from kvnode.faults.partition import Pair
 from kvnode.local.proxy import CLEAR, Condition, NetworkPath, Proxy
 from kvnode.local.statefile import LocalError
 from kvnode.util import files
+from kvnode.util.accounts import AccountCheck
 
 NODES_MAX = 12
 """Maximum number of nodes in a cluster with proxies.
@@ -45,6 +46,7 @@ class Network:
         self._check(len(config.nodes))
         self._file = config.data_dir / PEERS_FILE
         self._targets = {node.id: (node.host, node.port) for node in config.nodes}
+        self._accounts = AccountCheck.for_this_system() if config.security.clients == "local" else None
         self._rng = random.Random()
         self.links = {pair: NetworkPath(self._rng) for pair in permutations(self._targets, 2)}
         self._proxies: dict[Pair, Proxy] = {}
@@ -70,7 +72,7 @@ class Network:
         """Start a proxy for each pair of nodes that lacks one, and rewrite the file that lists the proxy addresses."""
         for (source, target), link in self.links.items():
             if (source, target) not in self._proxies:
-                proxy = Proxy(link, self.links[target, source], self._targets[target], self._tasks)
+                proxy = Proxy(link, self.links[target, source], self._targets[target], self._tasks, self._accounts)
                 self._proxies[source, target] = proxy
                 await proxy.start()
         peers: dict[str, dict[str, list[Any]]] = {name: {} for name in self._targets}

@@ -9,6 +9,7 @@ ends immediately.
 Invariants:
 - Within one direction of a connection, bytes are never reordered, duplicated or lost, except by a reset.
 - Each direction buffers at most BUFFER_BYTES_MAX plus one read; beyond that, the proxy stops reading from the sender.
+- Nothing from a refused account reaches the target, which would take the connection for the proxy's own (S17).
 - No sockets or timers remain after `close`.
 """
 
@@ -26,6 +27,9 @@ from typing import Final, cast
 
 from kvclient.net.addressing.happy_eyeballs import connect_to_any
 from kvclient.net.addressing.resolver import resolve
+from kvclient.wire import codes, frames
+from kvnode.server.messages import Goodbye
+from kvnode.util.accounts import AccountCheck
 
 BUFFER_BYTES_MAX: Final = 4 << 20
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -222,6 +226,10 @@ class End(asyncio.Protocol):
             self.out.send(_END)
         self._connection.on_lost()
 
+    def refusal(self, accounts: AccountCheck) -> asyncio.Future[str]:
+        """Return a future with the reason to refuse the account at the other end of this socket, or with ""."""
+        return accounts.refusal(self._transport.get_extra_info("peername"), self._transport.get_extra_info("sockname"))
+
     def write(self, data: bytes) -> None:
         """Write data to this socket, if it is connected."""
         if self.is_connected:
@@ -285,6 +293,11 @@ class Connection:
         The task is cancelled if the node that opened the connection disconnects first.
         """
         proxy = self._proxy
+        if proxy.accounts is not None and (why_not := await self.near.refusal(proxy.accounts)):
+            goodbye = frames.pack(Goodbye(codes.DENIED, why_not))
+            self.near.write(frames.join([goodbye], len(goodbye)))
+            self.close()
+            return
         try:
             await proxy.outbound.uncut.wait()
             await proxy.inbound.uncut.wait()
@@ -325,12 +338,18 @@ class Proxy:
     """A TCP proxy for one node's connections to the `target` node. Each direction has its own injected faults."""
 
     def __init__(
-        self, outbound: NetworkPath, inbound: NetworkPath, target: tuple[str, int], tasks: asyncio.TaskGroup
+        self,
+        outbound: NetworkPath,
+        inbound: NetworkPath,
+        target: tuple[str, int],
+        tasks: asyncio.TaskGroup,
+        accounts: AccountCheck | None = None,
     ) -> None:
         self.outbound = outbound
         self.inbound = inbound
         self.target = target
         self.tasks = tasks
+        self.accounts = accounts
         self.connections: set[Connection] = set()
         self.host = "127.0.0.1"
         self.port = 0

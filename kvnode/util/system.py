@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -29,6 +30,11 @@ def boot_id() -> str:
 def _sysctl(name: str) -> str:
     command = [shutil.which("sysctl") or "/usr/sbin/sysctl", "-n", name]  # the PATH of a cron job has no /usr/sbin
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=_SYSCTL_TIMEOUT_S).stdout.strip()
+
+
+def is_wsl() -> bool:
+    """Return whether this is the Windows Subsystem for Linux, whose kernels have "Microsoft" or "WSL" in their name."""
+    return sys.platform == "linux" and re.search("microsoft|wsl", os.uname().release, re.IGNORECASE) is not None
 
 
 def is_outdated_mount(path: Path) -> bool:

@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-import psutil  # type: ignore[import-untyped]
+import psutil
 
 from scripts.benchmarks.cluster import BenchCluster, running
 from scripts.benchmarks.command import Report, UsageError, flag, number, options, path

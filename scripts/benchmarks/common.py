@@ -17,7 +17,7 @@ from kvnode.tools.admin import output
 from kvnode.util.quantiles import quantile
 
 if TYPE_CHECKING:  # `bench.py compare` must run without psutil
-    import psutil  # type: ignore[import-untyped]
+    import psutil
 
 
 def quantile_ms(times_s: Iterable[float], part: float) -> float:

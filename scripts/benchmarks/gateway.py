@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import grpc
-import psutil  # type: ignore[import-untyped]
+import psutil
 import uvloop
 
 import kvclient

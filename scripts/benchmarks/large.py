@@ -39,7 +39,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Any, Final
 
-import psutil  # type: ignore[import-untyped]
+import psutil
 import uvloop
 
 import kvclient

@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-import psutil  # type: ignore[import-untyped]
+import psutil
 import uvloop
 
 import kvclient

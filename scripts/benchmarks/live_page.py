@@ -11,7 +11,7 @@ import asyncio
 import random
 
 import httpx
-import psutil  # type: ignore[import-untyped]
+import psutil
 import uvloop
 
 from kvnode.local import statefile

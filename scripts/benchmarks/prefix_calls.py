@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable
 from typing import Final
 
-import psutil  # type: ignore[import-untyped]
+import psutil
 import uvloop
 
 from scripts.benchmarks.cluster import BenchCluster, running

@@ -28,7 +28,7 @@ import time
 from collections.abc import Awaitable
 from typing import Any
 
-import psutil  # type: ignore[import-untyped]
+import psutil
 import uvloop
 
 import kvclient

@@ -190,7 +190,7 @@ def warm_page_cache(directory: Path) -> None:
 
 async def until_idle(seconds_max: float) -> None:
     """Wait until the stores' background work has ended, or for `seconds_max`."""
-    import psutil  # type: ignore[import-untyped]  # the other comparisons must run without it
+    import psutil  # the other comparisons must run without it
 
     until_s = time.monotonic() + seconds_max
     while await asyncio.to_thread(psutil.cpu_percent, 0.25) > _IDLE_PERCENT and time.monotonic() < until_s:

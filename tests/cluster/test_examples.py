@@ -38,6 +38,8 @@ GUIDES = ("README.md", "tutorial/*.md", "how-to/*.md", "development/benchmarks.m
 PAGES = [README, *(page for pattern in GUIDES for page in sorted(ROOT.glob(f"docs/{pattern}")))]
 ADDRESS = "127.0.0.1:7401"
 DEFAULT_PORTS = ("7401", "7402", "7403", "3500", "50001")
+GATEWAY_TABLE = "\n[gateway]\nhttp_port = 3500\ngrpc_port = 50001\n"
+"""States the gateway's default ports in a cluster file, so that they are replaced with free ones too."""
 COMMAND_TIMEOUT_S = 180.0
 CONVERGENCE_TIMEOUT_S = 60.0
 """How long a read is repeated until it prints the expected text, because an eventual read may lag."""
@@ -120,7 +122,7 @@ class Terminal:
         self._saved = scratch / "environment"
         directory = scratch / "clone"
         directory.mkdir()
-        config = (ROOT / "cluster.toml").read_text() + "\n[gateway]\nhttp_port = 3500\ngrpc_port = 50001\n"
+        config = (ROOT / "cluster.toml").read_text() + GATEWAY_TABLE
         (directory / "cluster.toml").write_text(self._remap(config))
         (directory / ".venv").symlink_to(sys.prefix)
         path = os.pathsep.join((str(Path(sys.prefix, "bin")), os.environ["PATH"]))
@@ -139,7 +141,8 @@ class Terminal:
             self._check(command, ["bash", "-o", "pipefail", "-c", script, self._saved], self._environment)
             self._environment = dict(entry.split("=", 1) for entry in self._saved.read_text().split("\0") if entry)
             if command.startswith("kvnode init") and (file := Path(self._environment["PWD"], "cluster.toml")).exists():
-                file.write_text(self._remap(file.read_text()))
+                config = file.read_text()
+                file.write_text(self._remap(config if "\n[gateway]" in config else config + GATEWAY_TABLE))
 
     def _remap(self, text: str) -> str:
         return re.sub(rf"\b({'|'.join(DEFAULT_PORTS)})\b", lambda found: self._ports[found[1]], text)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import re
 import sys
 from collections import defaultdict
@@ -27,6 +28,8 @@ EXPECTED = {
     "they do not apply": [r"the operation has no input that could be invalid", r"only SQLite resumes its log"],
     "they need another user, system or file system": [
         r"only root can give files away",
+        r"only root can act as another account",
+        r"needs the IPv6 loopback address",
         r"root may write anywhere",
         r"cannot run on ext4: .*",
         r"read errors are left out, because they need Linux, root and FUSE",
@@ -57,6 +60,9 @@ EXPECTED = {
 
 HAS_ROCKSDB = find_spec("rocksdict") is not None
 needs_rocksdb = pytest.mark.skipif(not HAS_ROCKSDB, reason="needs RocksDB, and rocksdict is not installed")
+needs_root = pytest.mark.skipif(
+    sys.platform == "win32" or os.geteuid() != 0, reason="only root can act as another account"
+)
 ENGINES = [
     pytest.param("rocksdb", marks=needs_rocksdb),
     pytest.param("sqlite", marks=[pytest.mark.slow] if HAS_ROCKSDB else []),

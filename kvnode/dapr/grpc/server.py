@@ -116,10 +116,12 @@ class Service(grpc.GenericRpcHandler):
         make_fault: FaultFactory,
         *,
         token: str = "",
+        account_refusal: Callable[[str], Awaitable[str]] | None = None,
         unimplemented_message: str = "",
     ) -> None:
         """Create the gRPC service `name`. `routes` maps method names to their handlers.
 
+        `account_refusal` gets the address of each caller, and returns the reason to refuse its account, or "".
         If `unimplemented_message` is set, a call of any other method fails with that message.
         """
         self._prefix = f"/{name}/"
@@ -127,6 +129,7 @@ class Service(grpc.GenericRpcHandler):
         self._admission = admission
         self._make_fault = make_fault
         self._token = token.encode()
+        self._account_refusal = account_refusal
         self._unimplemented_message = unimplemented_message
         self._handlers = {self._prefix + call: self._handler(methods[call], route) for call, route in routes.items()}
 
@@ -145,8 +148,8 @@ class Service(grpc.GenericRpcHandler):
         async def run(raw: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
             current_request.begin(name, context.peer())
             caller = _caller(context, self._admission)
-            if not self._has_token(caller):
-                return await _abort(context, _no_token())
+            if refusal := await self._authenticate(caller):
+                return await _abort(context, refusal)
             try:
                 reservation = Reservation(self._admission)
                 reservation.admit(len(raw), route.call)
@@ -186,12 +189,18 @@ class Service(grpc.GenericRpcHandler):
         async def run(_: Any, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
             info = error_info("UNIMPLEMENTED", {})
             fault = Fault(grpc.StatusCode.UNIMPLEMENTED, truncate(f"{call:.200}: {self._unimplemented_message}"), info)
-            await _abort(context, fault if self._has_token(_caller(context, self._admission)) else _no_token())
+            await _abort(context, await self._authenticate(_caller(context, self._admission)) or fault)
 
         return run
 
-    def _has_token(self, caller: Caller) -> bool:
-        return not self._token or hmac.compare_digest(caller.metadata.get(TOKEN_NAME, "").encode(), self._token)
+    async def _authenticate(self, caller: Caller) -> Fault | None:
+        """Return the error for a caller that lacks the token or belongs to another account, or None."""
+        if self._token and not hmac.compare_digest(caller.metadata.get(TOKEN_NAME, "").encode(), self._token):
+            return _no_token()
+        # No result is kept: gRPC does not say when a connection ends, and another account may then take its port.
+        if self._account_refusal and (reason := await self._account_refusal(caller.context.peer())):
+            return self._make_fault(errors.refused_caller(reason))
+        return None
 
 
 def make_server(services: Iterable[grpc.GenericRpcHandler], bounds: Bounds) -> grpc.aio.Server:

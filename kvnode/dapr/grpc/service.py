@@ -9,7 +9,9 @@ unknown, and the caller should read the key.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from functools import partial
+from urllib.parse import unquote
 
 import grpc
 from google.protobuf.empty_pb2 import Empty
@@ -27,6 +29,7 @@ from kvnode.dapr.protos import common_pb2, runtime_pb2
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import States, StateStore
 from kvnode.dapr.tls import ServerCertificate
+from kvnode.util.accounts import AccountCheck
 
 SERVICE = "dapr.proto.runtime.v1.Dapr"
 DRAIN_TIMEOUT_S = 10.0
@@ -236,6 +239,14 @@ def _operation(operation: runtime_pb2.TransactionalStateOperation, store: StateS
     raise errors.unknown_operation(operation.operationType)
 
 
+def _account_refusal(accounts: AccountCheck, host: str, port: int, peer: str) -> Awaitable[str]:
+    """Check the account of a caller of `host` and `port`. gRPC gives `peer` in the form "ipv4:127.0.0.1:50000"."""
+    caller_host, _, caller_port = unquote(peer).partition(":")[2].rpartition(":")
+    if host.lower() == "localhost":  # gRPC listens on both addresses, and does not say which one was called
+        host = "::1" if peer.startswith("ipv6:") else "127.0.0.1"
+    return accounts.refusal((caller_host.strip("[]"), int(caller_port)), (host, port))
+
+
 @contextlib.asynccontextmanager
 async def serving(
     runtime: Runtime, settings: GatewaySettings, admission: Admission, certificate: ServerCertificate | None = None
@@ -244,15 +255,7 @@ async def serving(
 
     `admission` is shared with the other servers of the process. Raises AddressError if the address is unavailable.
     """
-    service = Service(
-        SERVICE,
-        runtime.routes(),
-        admission,
-        make_fault,
-        token=settings.token,
-        unimplemented_message=errors.NOT_SERVED,
-    )
-    server = make_server([service], settings.bounds)
+    server = make_server([], settings.bounds)
     # Check first, because the gRPC library writes its own log lines when a bind fails.
     check(settings.host, settings.grpc_port, "grpc_port")
     host = f"[{settings.host}]" if ":" in settings.host else settings.host
@@ -266,6 +269,17 @@ async def serving(
     except RuntimeError as error:
         reason = f"cannot listen on {address}; choose another grpc_port"
         raise AddressError(reason) from error
+    accounts = settings.accounts
+    service = Service(
+        SERVICE,
+        runtime.routes(),
+        admission,
+        make_fault,
+        token=settings.token,
+        account_refusal=partial(_account_refusal, accounts, settings.host, port) if accounts else None,
+        unimplemented_message=errors.NOT_SERVED,
+    )
+    server.add_generic_rpc_handlers((service,))
     try:
         await server.start()
         yield f"{host}:{port}"

@@ -28,7 +28,15 @@ from kvnode.dapr.http.bodies import StateItem
 from kvnode.dapr.http.health import QuorumHealth
 from kvnode.dapr.http.origin_check import OriginCheck
 from kvnode.dapr.http.paths import decode_segment, parse_query, split_path
-from kvnode.dapr.http.request import MISPLACED_HEADERS, NO_OPTIONS, ClientGone, Request, TooLarge
+from kvnode.dapr.http.request import (
+    CONNECTION,
+    MISPLACED_HEADERS,
+    NO_OPTIONS,
+    ClientGone,
+    Connection,
+    Request,
+    TooLarge,
+)
 from kvnode.dapr.http.responses import NO_CONTENT, HttpResponse
 from kvnode.dapr.metadata import GatewayMetadata
 from kvnode.dapr.options import Delete, Operation, RequestOptions, Save, get_session_token, parse_ttl, with_operation
@@ -93,6 +101,7 @@ class Api:
         self._pages = pages
         self._origin_check = OriginCheck(settings.host, settings.allowed_hosts, is_local=settings.is_local)
         self._token = settings.token.encode()
+        self._accounts = settings.accounts
         self._states: States | None = None
         self._quorums: QuorumHealth | None = None
         save = _Route(self._save, Call.SAVE)
@@ -127,8 +136,8 @@ class Api:
         parts = split_path(scope["raw_path"].decode("latin-1"))
         if not (parts and parts[0].startswith("v1.0")):
             headers = _parse_headers(scope)
-            if reason := self._origin_check.rejection_reason(scope["method"], headers):
-                await _send(responses.error_response(errors.cross_site_request(reason)), send)
+            if reason := await self._why_refused(scope, headers):
+                await _send(responses.error_response(errors.refused_caller(reason)), send)
             elif not self._is_token(headers.get(b"dapr-api-token") or _basic_auth_password(headers)):
                 await _send(_unauthorized(), send)
             else:
@@ -172,8 +181,8 @@ class Api:
     async def _dispatch(self, request: Request, parts: list[str]) -> HttpResponse:
         request.headers = headers = _parse_headers(request.scope)
         is_health = parts[1:2] == ["healthz"]
-        if not is_health and (reason := self._origin_check.rejection_reason(request.scope["method"], headers)):
-            raise errors.cross_site_request(reason)
+        if not is_health and (reason := await self._why_refused(request.scope, headers)):
+            raise errors.refused_caller(reason)
         if not is_health and not self._is_token(headers.get(b"dapr-api-token", b"")):
             return responses.text_response(401, "invalid api token")
         method: str = request.scope["method"]
@@ -199,6 +208,16 @@ class Api:
         response = await route.handler(request, store, decode_segment(parts[3]) if len(parts) > 3 else "")
         token = store.session_token
         return response._replace(headers=[*response.headers, (_SESSION, token.encode())]) if token else response
+
+    async def _why_refused(self, scope: Scope, headers: Mapping[bytes, bytes]) -> str:
+        """Return an error message if the request comes from another site's page or from another account, or else ""."""
+        reason = self._origin_check.rejection_reason(scope["method"], headers)
+        if reason or self._accounts is None:
+            return reason
+        connection: Connection = scope[CONNECTION]
+        if connection.refusal is None:
+            connection.refusal = self._accounts.refusal(scope["client"], scope["server"])
+        return await connection.refusal
 
     def _is_token(self, token: bytes) -> bool:
         return not self._token or hmac.compare_digest(token, self._token)

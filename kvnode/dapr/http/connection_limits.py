@@ -27,6 +27,7 @@ from uvicorn.server import ServerState
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.errors import RETRY_AFTER_S
 from kvnode.dapr.http.lingering import LingeringSockets
+from kvnode.dapr.http.request import CONNECTION, Connection
 from kvnode.dapr.http.responses import IS_STREAM
 from kvnode.dapr.tls import ServerCertificate
 
@@ -113,6 +114,7 @@ class LimitedProtocol(HttpToolsProtocol):
     ) -> None:
         super().__init__(config, server_state, app_state, **options)
         self._limiter = limiter
+        self._connection = Connection()
         self._rejection: tuple[int, str] | None = None
         self._deferred_rejection: tuple[int, str] | None = None
         """The status and message to send once all earlier requests have their responses. The connection then closes."""
@@ -194,6 +196,7 @@ class LimitedProtocol(HttpToolsProtocol):
     def on_message_begin(self) -> None:
         """Reset the header counters and start the timeout for a new request."""
         super().on_message_begin()
+        self.scope[CONNECTION] = self._connection  # type: ignore[literal-required]
         self._since_s = self.loop.time()
         self.idle_since_s = inf
         self._is_in_head = True

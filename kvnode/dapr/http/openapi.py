@@ -105,8 +105,9 @@ def document(stores: Iterable[str] = (), *, has_token: bool = False) -> Json:
                 "Dapr's HTTP API, served from a kvnode cluster. The `consistency` and `concurrency` options are"
                 " either honoured or rejected, never ignored. The `x-outcome` header of a failed write reports whether"
                 " it was applied: `not-applied`, `unknown` (read the key to find out) or `partial` (see `items`). Any"
-                " request can also fail with 400 (malformed HTTP), 403 (cross-site request from a browser), 408 (sent"
-                " too slowly), 431 (headers too large) or 503 (overloaded). Such a request has no effect."
+                " request can also fail with 400 (malformed HTTP), 403 (another account, or a cross-site request from a"
+                " browser), 408 (sent too slowly), 431 (headers too large) or 503 (overloaded). Such a request has no"
+                " effect."
             ),
         },
         "paths": _state_paths(store) | _lock_paths(store) | _configuration_paths(store) | _other_paths(),

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
+from dataclasses import dataclass
 
 from starlette.types import Receive, Scope
 
@@ -28,6 +29,16 @@ MISPLACED_HEADERS = frozenset(
 """Option names that callers send as headers by mistake. A write that has one of them is rejected."""
 NO_OPTIONS = RequestOptions()
 _MAX_AGE = re.compile(r"(?:^|[ ,])max-age=([0-9]{1,9})(?:$|[ ,])")
+CONNECTION = "kvnode.connection"
+"""The key of a request's `Connection` in its ASGI scope."""
+
+
+@dataclass(slots=True)
+class Connection:
+    """What the requests of one connection share."""
+
+    refusal: Awaitable[str] | None = None
+    """The result of the check of the caller's account, or None until a request needs it."""
 
 
 class ClientGone(Exception):

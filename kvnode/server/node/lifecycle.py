@@ -44,6 +44,7 @@ from kvnode.server.rebalance.store_file import StoreFile
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Timers
 from kvnode.server.storage.engine import Engine
+from kvnode.util.accounts import AccountCheck
 
 _VOTES: Final[m.Kinds] = (
     m.Accept, m.Read, m.Prewrite, m.PrewriteWithW, m.CheckTxnStatus, m.SyncCommit,
@@ -90,6 +91,8 @@ class ProcessHooks:
     """A callback that returns the current content of the cluster file. `FileWatch` calls it to detect edits."""
     on_write: Callable[[str], None] | None = None
     """In a test cluster, called with the client's id, or with "", before the node handles a client's write."""
+    accounts: AccountCheck | None = None
+    """The check of each client's account (S17), or None if any account may connect."""
 
 
 class Lifecycle:

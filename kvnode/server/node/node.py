@@ -154,7 +154,7 @@ class Node:
         self._hooks = hooks
         self._credentials = credentials
         self.audit = audit = Audit(config.security.audit, clock.monotonic_s)
-        self.authenticator = Authenticator(config, audit, credentials.trusts)
+        self.authenticator = Authenticator(config, audit, credentials.trusts, hooks.accounts)
         self._authorizer = Authorizer(audit)
         self.identities = Identities(config, self.view, identity, engine, self.generation, is_new=is_new)
         self.restore_time = RestoreTime(engine, clock)
@@ -516,7 +516,7 @@ class Node:
         if why_not := self.authenticator.authenticate(link, hello):
             callback(Refusal(codes.DENIED, why_not))
         elif hello["role"] == "client":
-            self._handshakes.admit_client(link, hello, callback)
+            self.authenticator.check_account(link, lambda: self._handshakes.admit_client(link, hello, callback))
         else:
             if self.lifecycle.state is NodeState.JOINING and self._handshakes.follow_older_placement(hello):
                 self.on_epoch()

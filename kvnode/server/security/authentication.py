@@ -1,4 +1,4 @@
-"""Authenticate nodes and users by their certificates and tokens (S1, S4, S5, S7).
+"""Authenticate nodes and users by certificates and tokens, and local clients by their account (S1, S4-S7, S17).
 
 Tokens are 256 random bits, so plain SHA-256 is as safe as a slow password hash, and the timing of a lookup reveals
 nothing about other tokens.
@@ -9,19 +9,21 @@ the same data directory (R1).
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 from typing import Any, cast
 
 from kvclient.net.addressing.tls import certificate_uri, make_uri
-from kvclient.wire.codes import DENIED
+from kvclient.wire.codes import CONNECTION_LOST, DENIED
 from kvclient.wire.handshake import HelloFields
 from kvnode.config import Config
 from kvnode.core.acl import User, make_user
 from kvnode.server.net.connection import SocketLink
 from kvnode.server.security.audit import Anonymous, Audit
 from kvnode.server.security.user_certificates import UserCertificates
+from kvnode.util.accounts import CALLER_GONE, AccountCheck
 
 _REMEDY = "pass ca=... with cert=... and key=..., or token=... (docs/how-to/secure.md)"
 
@@ -33,7 +35,13 @@ class DeniedError(Exception):
 class Authenticator:
     """Authenticates the first message (HELLO) of each connection before any other component handles it."""
 
-    def __init__(self, config: Config, audit: Audit, trusts: Callable[[Mapping[str, Any]], bool]) -> None:
+    def __init__(
+        self,
+        config: Config,
+        audit: Audit,
+        trusts: Callable[[Mapping[str, Any]], bool],
+        accounts: AccountCheck | None = None,
+    ) -> None:
         """Create an authenticator that accepts the users listed in `config`.
 
         `trusts` returns whether the CA that signed a certificate is still in the node's CA file. TLS checks this only
@@ -42,6 +50,7 @@ class Authenticator:
         self._cluster = config.cluster_name
         self._audit = audit
         self._trusts = trusts
+        self._accounts = accounts
         self._requires_user = config.security.clients == "users"
         self._by_uri: dict[str, User] = {}
         self._by_digest: dict[str, User] = {}
@@ -77,6 +86,33 @@ class Authenticator:
             self._audit.note("admitted", link)
             self.certificates.note(link.user.name, link.certificate)
         return ""
+
+    def check_account(self, link: SocketLink, admit: Callable[[], None]) -> None:
+        """Call `admit`, now or later, if the client's account may connect, and otherwise close the link.
+
+        A node needs no such check, because it has proved itself with a private key.
+        """
+        if self._accounts is None:
+            admit()
+            return
+
+        def finish(refusal: asyncio.Future[str]) -> None:
+            if not link.is_open:
+                return
+            why_not = refusal.result()
+            if why_not is CALLER_GONE:  # no denial to log: a node that resumes after a pause finds many of these
+                link.close(CONNECTION_LOST, why_not)
+            elif why_not:
+                self._audit.refuse("refused", link, why_not)
+                link.close(DENIED, why_not)
+            else:
+                admit()
+
+        refusal = self._accounts.refusal(*link.ends)
+        if refusal.done():
+            finish(refusal)
+        else:
+            refusal.add_done_callback(finish)
 
     def may_scrape(self, address: str, certificate: Mapping[str, Any], token: str, is_tls: bool) -> bool:
         """Return whether a caller of the metrics port is a known user (S14). Failures are written to the audit log."""

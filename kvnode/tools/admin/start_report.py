@@ -13,6 +13,7 @@ from kvclient.wire.stores import MAJORITY
 from kvnode.config import DEFAULT_STORE, Config, store_tables
 from kvnode.local import discovery, edits, plan, statefile
 from kvnode.tools.admin import in_effect, output, pending_edits, probe, store_summary, target
+from kvnode.util import accounts, socket_owners
 from kvnode.util.sanitize import sanitize_line
 
 
@@ -29,6 +30,13 @@ class StartReport:
         # Nodes that were started one by one have data, but no saved configuration.
         has_data = any(os.path.exists(planned.data_dir / node.id) for node in planned.nodes)
         self._is_empty = self._before is None and not has_data and not is_restored
+        self._warnings: list[str] = []
+        if planned.security.clients == "local" and socket_owners.find_lookup() is None:
+            self.add_warning(accounts.CANNOT_TELL)
+
+    def add_warning(self, warning: str) -> None:
+        """Add a warning, which is printed if any process is running."""
+        self._warnings.append(warning)
 
     async def print(self, reply: Mapping[str, Any], warn: Callable[[str], None], *, with_settings: bool = True) -> bool:
         """Print the report for the supervisor's status `reply`, and return whether any process is running.
@@ -50,7 +58,7 @@ class StartReport:
         if not running:
             output.try_echo(f"no node of the cluster in {self.directory} could be started")
             return False
-        warnings = [*self._data_left_behind(), *self._other_selection()]
+        warnings = [*self._warnings, *self._data_left_behind(), *self._other_selection()]
         if effect is not None:
             warnings += self._print_settings(effect)
         for name, url in reply.get("metrics", {}).items():

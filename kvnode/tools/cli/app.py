@@ -380,7 +380,8 @@ def up(
     Ctrl-C drains and stops the cluster. A node that dies is reported and stays down until `kvnode restart`.
 
     The gateway serves Dapr's state, lock and configuration APIs: HTTP on port 3500 and gRPC on port 50001 (see
-    [gateway] in the cluster file).
+    [gateway] in the cluster file). If the cluster has users, the gateway starts only with a token in DAPR_API_TOKEN or
+    DAPR_API_TOKEN_FILE.
 
     The configuration is the first of these that exists: --config, the configuration that --data-dir was last started
     with, ./cluster.toml, or three nodes on ports 7401 to 7403 with their data in ./.kvnode. --accept-data-loss applies
@@ -406,6 +407,9 @@ def up(
             f" {cores} cores; add a node with `kvnode join NODE`"
         )
     report = start_report.StartReport(planned, config, data_dir, is_restored=backup is not None)
+    if not no_gateway and (why_not := planned.missing_api_token()):
+        no_gateway = True
+        report.add_warning(f"the gateway was not started: {why_not}")
     if backup is not None:
         plan.prepare(planned, with_gateway=not no_gateway)  # a port in use is reported before the long build
         _restore(planned, [each.id for each in planned.nodes], backup)

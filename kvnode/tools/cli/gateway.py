@@ -6,6 +6,7 @@ files. Options override the cluster file.
 
 from __future__ import annotations
 
+import logging
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -14,9 +15,11 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from kvclient import ConfigError
 from kvclient.net.addressing.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.config import schema
+from kvnode.config.tables import TOKEN_VARIABLE
 from kvnode.tools.admin import target
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import config_option, data_dir_option, specified
@@ -25,6 +28,7 @@ from kvnode.util import logs
 if TYPE_CHECKING:
     from kvnode.config import Config, GatewayConfig
     from kvnode.dapr.settings import DaprStore, GatewaySettings
+    from kvnode.util.accounts import AccountCheck
 
 
 def _validate_setting(context: click.Context, parameter: click.Parameter, text: str | None) -> str | None:
@@ -73,11 +77,15 @@ def gateway(
     with plain HTTP requests (see http://127.0.0.1:3500/docs). It serves the stores defined in [stores.*] and in the
     component files, and those that are added to the running cluster. A live page of the cluster is at http://127.0.0.1:3500/.
 
-    If DAPR_API_TOKEN or DAPR_API_TOKEN_FILE is set, callers must send that token in the dapr-api-token header.
+    If DAPR_API_TOKEN or DAPR_API_TOKEN_FILE is set, callers must send that token in the dapr-api-token header. A
+    cluster with users requires a token, and so does an address that other machines can reach. Without a token, the
+    gateway of a cluster with clients = "local" serves only its own account and root.
     """
     from kvnode.server.process.fd_limits import gateway_connections
 
     loaded = target.load_config(config, data_dir)
+    if why_not := loaded.missing_api_token():
+        raise ConfigError(why_not)
     table = replace(loaded.gateway, **specified(**overrides))
     table = replace(table, connections_max=gateway_connections(table.connections_max, len(loaded.nodes)))
     _use_gateway_credentials(loaded)
@@ -112,6 +120,7 @@ def _settings(config: Config, *, allow_shutdown: bool) -> GatewaySettings:
     from kvnode.dapr.settings import Bounds, GatewaySettings
 
     table = config.gateway
+    token = table.token()
     return GatewaySettings(
         seeds=tuple(node.address for node in config.nodes),
         cluster=config.cluster_name,
@@ -122,11 +131,22 @@ def _settings(config: Config, *, allow_shutdown: bool) -> GatewaySettings:
         grpc_port=table.grpc_port,
         is_local=configuration.is_loopback(table.host),
         allowed_hosts=table.allowed_hosts,
-        token=table.token(),
+        token=token,
+        accounts=_account_check() if config.security.clients == "local" and not token else None,
         tls=_ensure_certificate(config) if table.has_tls else None,
         allow_shutdown=allow_shutdown,
         bounds=msgspec.convert(table, Bounds, from_attributes=True),
     )
+
+
+def _account_check() -> AccountCheck | None:
+    """Return the check that keeps other accounts from reaching the nodes through the gateway (S17)."""
+    from kvnode.util.accounts import CANNOT_TELL, AccountCheck
+
+    remedy = f"start the gateway with a token in {TOKEN_VARIABLE}, and send that token as dapr-api-token"
+    if (accounts := AccountCheck.for_this_system(remedy)) is None:
+        logging.getLogger("kvnode").warning("%s", CANNOT_TELL)
+    return accounts
 
 
 def _ensure_certificate(config: Config) -> tuple[Path, Path]:

@@ -36,7 +36,7 @@ VARIABLES = {
     "KVNODE_WRITERS": "Nodes, for tests: a directory in which they note when each client last wrote.",
     "KVNODE_COMPILE": "Builds: `0` installs pure Python, and `1` fails if the modules cannot be compiled.",
     "KVNODE_PYTHON": "`scripts/test`, `scripts/demo` and `.ci/run`: the Python with which they create `.venv-dev`.",
-    "DAPR_API_TOKEN": "Gateway: the token that callers must send. It is required on a non-loopback address.",
+    "DAPR_API_TOKEN": "Gateway: the token that callers must send. It is required with users, or beyond loopback.",
     "DAPR_API_TOKEN_FILE": "Gateway: a file that holds that token.",
     "DAPR_COMPONENTS_SOCKETS_FOLDER": "Component: the directory in which Dapr sidecars look for its socket.",
 }
