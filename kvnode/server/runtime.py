@@ -15,8 +15,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-LARGE_STEP_MS: Final = 15 * 60_000
-"""A smaller forward step of the clocks is followed at once (R235). After a mistake, they catch up within 2.5 hours."""
+JUMP_MS: Final = 60_000
+"""A larger change of a wall clock is no error of measurement, so the nodes act on its first sample (R260)."""
 
 _time_ns: Final = time.time_ns
 

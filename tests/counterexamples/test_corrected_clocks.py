@@ -113,6 +113,23 @@ def a_write_that_the_step_overtakes_is_refused() -> None:
     play(main)
 
 
+def a_smaller_correction_shortens_no_later_ttl() -> None:
+    """Cluster time follows it without a wait, but only once the nodes have measured each other."""
+
+    async def main(world: SimWorld, kv: Kv) -> None:
+        set_clocks(world, EVERY_NODE, 10 * 60_000)
+        stored = []
+        for number in range(8):
+            with suppress(ClockSkew, kvclient.DeadlineExceeded):
+                stored.append((await kv.put(f"k{number}", 1, ttl=60)).key)
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(3)
+        claim(all([await kv.exists(key) for key in stored]), "a key has expired early")
+        assert len(stored) >= 7
+
+    play(main)
+
+
 def a_mistaken_jump_loses_no_lock() -> None:
     async def main(world: SimWorld, kv: Kv) -> None:
         async def wait_in_queue() -> None:
@@ -198,6 +215,7 @@ CASES = [
     Case("R260", the_first_write_after_a_correction_is_refused, mutants.clock_jump_holds_no_ttl),
     Case("R260", a_node_whose_own_clock_is_not_yet_corrected_refuses_too, mutants.clock_jump_is_not_announced),
     Case("R260", a_write_that_the_step_overtakes_is_refused, mutants.ttl_may_begin_before_a_step),
+    Case("R260", a_smaller_correction_shortens_no_later_ttl, mutants.clock_jump_holds_no_ttl),
     Case("R260", a_mistaken_jump_loses_no_lock, mutants.pending_step_refuses_locks),
     Case("R260", a_mistaken_jump_loses_no_kept_key, mutants.pending_step_refuses_heartbeats),
 ]

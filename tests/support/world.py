@@ -232,6 +232,8 @@ class World:
         clock.on_offsets([], 1)
         clock._majority_ms = 0.0
         clock._evaluate()
+        clock.take_jump()  # the node is not to ask its peers about it
+        clock.end_doubt()
 
     def _on_disk(self, index: int, timers: WorldTimers, callback: Callable[[], object]) -> None:
         if index in self.held_disks:

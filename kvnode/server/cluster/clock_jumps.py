@@ -1,4 +1,4 @@
-"""Finds out within a round trip whether a large jump of one clock is a jump of most clocks (R260).
+"""Finds out within a round trip whether one clock's jump of more than a minute is a jump of most clocks (R260).
 
 Heartbeats would show that only after a second, in which the node would acknowledge TTLs that the step then cuts short.
 A node whose clock has jumped therefore measures all its peers, and asks each to measure it. Until the replies are

@@ -34,7 +34,7 @@ from statistics import median
 from typing import Final
 
 from kvclient.wire.values import TIME_STEP_MS
-from kvnode.server.runtime import LARGE_STEP_MS, Clock
+from kvnode.server.runtime import JUMP_MS, Clock
 
 _PACE: Final = 0.9
 """Speed of cluster time, as a fraction of real time, after the wall clocks were set back.
@@ -42,10 +42,12 @@ _PACE: Final = 0.9
 Cluster time never goes back, so it runs slowly until the clocks catch up. A two-hour correction takes twenty hours.
 Meanwhile, timeouts and TTLs last at most a ninth longer.
 """
+_LARGE_STEP_MS: Final = 15 * 60_000
+"""A smaller forward step is followed at once. If it was a mistake, the clocks catch up within two and a half hours."""
 _LARGE_STEP_DELAY_S: Final = 30.0
 """How long a large step must last. It is short, because writes with a longer TTL are refused meanwhile (R260)."""
 _DOUBT_S: Final = 2.0
-"""The longest wait for the other nodes' clocks after a large jump of one clock."""
+"""The longest wait for the other nodes' clocks after one clock has jumped by more than `JUMP_MS`."""
 
 _log: Final = logging.getLogger("kvnode")
 
@@ -92,7 +94,7 @@ class ClusterClock:
         self._is_step_pending = False
         self._doubt_until_s = self._near_step_until_s = -inf
         self.skipped_ms = 0
-        """A time in the middle of the latest large step, or 0. Any earlier time was read before that step."""
+        """A time in the middle of the latest step above `JUMP_MS`, or 0. Any earlier time precedes that step."""
         self.ahead_ms = 0
         """How far cluster time is ahead of the wall clocks; normally 0.
 
@@ -124,18 +126,18 @@ class ClusterClock:
         now_ms = self.wall_ms()
         self._lead_ms = now_ms - now_s * 1000
         step_ms = self._lead_ms - before_ms
-        if step_ms > LARGE_STEP_MS - self._jump_ms_max:
+        if step_ms > JUMP_MS:
             self.skipped_ms = now_ms - int(step_ms / 2)
             self._near_step_until_s = now_s + _LARGE_STEP_DELAY_S
         return step_ms > TIME_STEP_MS
 
     def take_jump(self) -> bool:
-        """Return whether the machine's clock has made a large jump, in either direction, since the previous call."""
+        """Return whether the machine's clock has jumped by more than `JUMP_MS`, either way, since the previous call."""
         has_jumped, self._has_jumped = self._has_jumped, False
         return has_jumped
 
     def begin_doubt(self) -> None:
-        """Note that a node's clock has made a large jump, so that the known offsets may hide a pending step (R260)."""
+        """Note that a node's clock has jumped, so that the known offsets may hide a pending step (R260)."""
         self._doubt_until_s = self.monotonic_s() + _DOUBT_S
         self._near_step_until_s = max(self._near_step_until_s, self._doubt_until_s)
 
@@ -148,7 +150,7 @@ class ClusterClock:
         return self.monotonic_s() < self._doubt_until_s
 
     def is_near_step(self) -> bool:
-        """Return whether a large step may be pending, or has just been taken. Nearly always, the answer is no."""
+        """Return whether a step may be pending, or has just been taken. Nearly always, the answer is no."""
         self.wall_ms()  # this notices a jump of the machine's clock before the next tick would
         return self.monotonic_s() < self._near_step_until_s
 
@@ -232,7 +234,7 @@ class ClusterClock:
 
     def _delays(self, step_ms: float, now_s: float) -> bool:
         """Return whether to wait before following a majority of clocks that is `step_ms` ahead (R235)."""
-        if step_ms > LARGE_STEP_MS:
+        if step_ms > _LARGE_STEP_MS:
             due_s = self._large_step_due_s
             if due_s is None:
                 self._large_step_due_s = due_s = now_s + _LARGE_STEP_DELAY_S
@@ -307,7 +309,7 @@ class ClusterClock:
         return int(max(expected_ms, majority_time_ms))
 
     def _note_jump(self, machine_lead_ms: float) -> None:
-        if abs(machine_lead_ms - self._machine_lead_ms) > LARGE_STEP_MS:
+        if abs(machine_lead_ms - self._machine_lead_ms) > JUMP_MS:
             self._has_jumped = True
             self.begin_doubt()
         self._machine_lead_ms = machine_lead_ms

@@ -40,7 +40,7 @@ from kvnode.server.messages import HeartbeatReply, Hello, Message, MessageError,
 from kvnode.server.net.connection import PeerHandler, SocketLink
 from kvnode.server.net.listener import greeting_check
 from kvnode.server.net.timeouts import LinkTicker
-from kvnode.server.runtime import LARGE_STEP_MS, Runtime, TimerHandle
+from kvnode.server.runtime import JUMP_MS, Runtime, TimerHandle
 
 _SAMPLES: Final = 5
 _EXACT_RTT_FRACTION: Final = 0.25
@@ -127,7 +127,7 @@ class _Peer:
 
     def add_sample(self, ahead_ms: float, rtt_ms: float, exact_rtt_ms_max: float) -> None:
         """Record that the peer's wall clock was `ahead_ms` ahead of the local monotonic clock."""
-        if abs(ahead_ms - self.latest_ms) > LARGE_STEP_MS:  # the older samples would hide the jump for seconds (R260)
+        if abs(ahead_ms - self.latest_ms) > JUMP_MS:  # the older samples would hide the jump for seconds (R260)
             self.samples_ms.clear()
             self.rough_ms.clear()
         self.latest_ms = ahead_ms
