@@ -59,6 +59,7 @@ async def claim_refused(write: Awaitable[object]) -> None:
         claim(False, "a TTL is acknowledged that the step will cut short")
 
 
+@pytest.mark.reaches("ttl-outlasts-pending-step")
 def every_kind_of_write_is_refused_until_time_has_followed() -> None:
     async def main(world: SimWorld, kv: Kv) -> None:
         await kv.put("old", 1)
@@ -81,6 +82,7 @@ def every_kind_of_write_is_refused_until_time_has_followed() -> None:
     play(main)
 
 
+@pytest.mark.reaches("ttl-waits-for-clocks")
 def the_first_write_after_a_correction_is_refused() -> None:
     async def main(world: SimWorld, kv: Kv) -> None:
         set_clocks(world, EVERY_NODE, STEP_MS)
@@ -100,6 +102,7 @@ def a_node_whose_own_clock_is_not_yet_corrected_refuses_too() -> None:
     play(main)
 
 
+@pytest.mark.reaches("ttl-began-before-step")
 def a_write_that_the_step_overtakes_is_refused() -> None:
     """The write has its issue time from before the step, and its timeout is longer than the step."""
 

@@ -6,12 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
+from functools import partial
 
 import pytest
 
 import kvclient
 from kvclient.testing import Simulation, Simulator
 from kvnode.config import local
+from scripts.harness.simulator.mutants import overload as mutants
 
 pytestmark = pytest.mark.slow
 
@@ -78,8 +80,9 @@ def test_transactions_keep_their_rate_and_the_excess_is_refused_with_the_name_of
     assert {(error.outcome, "'stock'" in str(error)) for error, _ in load.errors} == {("not applied", True)}
 
 
-def test_a_lock_keeps_its_rate_although_its_oldest_waiters_give_up() -> None:
-    best, load = offer(work_under_lock, 12, clients=6), offer(work_under_lock, 45, clients=6)
+@pytest.mark.parametrize(("per_s", "clients"), [(45, 6), (60, 20)])
+def test_a_lock_keeps_its_rate_although_its_oldest_waiters_give_up(per_s: int, clients: int) -> None:
+    best, load = offer(work_under_lock, 12, clients), offer(work_under_lock, per_s, clients)
     assert not best.errors
     assert load.rate >= 0.8 * best.rate
     assert {type(error) for error, _ in load.errors} == {kvclient.LockNotAcquired}
@@ -108,3 +111,27 @@ def test_a_transaction_that_gives_up_early_says_how_much_of_its_timeout_it_has_s
     offer(burst, 1, clients=1, seconds=1)
     assert early
     assert [text for expected, text in early if expected not in text] == []
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("mutant", "test"),
+    [
+        (
+            mutants.oldest_waiter_always_goes_first,
+            test_transactions_keep_their_rate_and_the_excess_is_refused_with_the_name_of_the_key,
+        ),
+        (
+            mutants.commit_is_sent_without_time_to_finish,
+            test_a_transaction_that_gives_up_early_says_how_much_of_its_timeout_it_has_spent,
+        ),
+        (
+            mutants.waiter_takes_its_place_with_it,
+            partial(test_a_lock_keeps_its_rate_although_its_oldest_waiters_give_up, 60, 20),
+        ),
+    ],
+)
+def test_a_mutant_is_caught(mutant, test, monkeypatch) -> None:
+    mutant(monkeypatch)
+    with pytest.raises(AssertionError):
+        test()

@@ -10,6 +10,7 @@ import pytest
 import kvclient
 from kvclient.testing import Simulator
 from kvnode.config import StoreConfig, local
+from scripts.harness.simulator.mutants import default_writes as mutants
 
 KEYS = [f"k{number}" for number in range(6)]
 
@@ -190,3 +191,11 @@ def test_with_two_replicas_reads_go_on_after_a_write_was_left_undecided():
         assert [item.value async for item in one.scan()] == ["old"] * len(KEYS)
 
     simulate(scenario, nodes=2)
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+def test_a_cached_promise_that_is_used_without_a_quorum_is_caught(monkeypatch):
+    mutants.cached_promise_is_used_without_a_quorum(monkeypatch)
+    with pytest.raises(AssertionError, match="not applied"):
+        test_a_write_to_all_replicas_is_not_applied_while_one_is_suspected()

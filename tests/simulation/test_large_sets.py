@@ -115,3 +115,10 @@ def test_transactions_on_one_large_set_run_in_bounded_steps(others, monkeypatch)
             assert 0 < max(counts) <= 2 * STEP
 
     simulate(scenario, seeds=1)
+
+
+@pytest.mark.patches
+def test_unbounded_commits_are_caught(monkeypatch):
+    large_rows.commits_of_transactions_are_unbounded(monkeypatch)
+    with pytest.raises(AssertionError):
+        test_transactions_on_one_large_set_run_in_bounded_steps(1, monkeypatch)

@@ -1,4 +1,4 @@
-"""Refuses a write whose TTL a large step of cluster time would cut short (R260).
+"""Refuses a write whose TTL a forward step of cluster time would cut short (R260).
 
 Suppose that the clocks were two hours behind, and are corrected. Cluster time follows them only after 30 s, in case the
 jump is a mistake (R235). A TTL of an hour that began meanwhile would end with the step, so its write is refused. Adding
@@ -11,6 +11,7 @@ holders learn of a step at once (R234).
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from kvclient.wire import codes
@@ -67,7 +68,7 @@ class TtlGate:
             # One wrong clock must refuse nothing, so the write runs if the other clocks are not known in time.
             mark("ttl-waits-for-clocks")
             request.weigh(write.content)
-            self._rpcs.pause(lambda: resume(request), TICK_S)
+            self._rpcs.pause(partial(resume, request), TICK_S)
         else:
             return True
         return False

@@ -5,6 +5,9 @@ test_get_or_compute.py, test_computed_versions.py and test_placeholders.py catch
 
 from __future__ import annotations
 
+from typing import Any
+
+from kvclient.ops.listings import delete_listing
 from kvclient.ops.updates import fill_lease
 from kvclient.store import computed
 from kvclient.wire.values import TOMBSTONE
@@ -69,3 +72,20 @@ def waiters_watch_only_the_lock(patch: Patcher) -> None:
         pass
 
     patch.setattr(computed.ComputeCalls, "_end_when_written", ignore)
+
+
+def delete_prefix_ignores_computations(patch: Patcher) -> None:
+    async def no_keys(*arguments: object, **options: object) -> set[str]:
+        return set()
+
+    patch.setattr(delete_listing, "computing", no_keys)
+
+
+def a_result_is_sent_without_its_lock(patch: Patcher) -> None:
+    begin = fill_lease.FillLease.__init__
+
+    def mutated(lease: Any, *arguments: Any, **options: Any) -> None:
+        begin(lease, *arguments, **options)
+        lease._is_lock_lost = lambda: False
+
+    patch.setattr(fill_lease.FillLease, "__init__", mutated)

@@ -8,6 +8,7 @@ from kvclient import consistency
 from kvclient.options import Options, StoreSettings
 from kvnode.server.coordinator import admission
 from kvnode.server.coordinator.eventual import conversion
+from kvnode.server.coordinator.strong.rounds import Strong
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -36,3 +37,8 @@ def default_crdt_change_waits_for_one_replica(patch: Patcher) -> None:
         return sizes(settings if settings.type == "value" else replace(settings, w=1), options)
 
     patch.setattr(consistency, "quorum_sizes", mutated)
+
+
+def cached_promise_is_used_without_a_quorum(patch: Patcher) -> None:
+    """The write's `Accept` then reaches too few replicas, and stays in doubt (R19)."""
+    patch.setattr(Strong, "_has_responsive_quorum", lambda strong, queue: True)

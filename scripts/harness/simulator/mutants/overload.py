@@ -1,13 +1,15 @@
 """Mutants that let a burst or slow links create more work than the nodes can finish (R209-R211).
 
-The history checkers ignore waiting times, so the schedules of tests/simulation/test_overload.py catch these.
+The history checkers ignore waiting times, so the schedules of test_overload.py and test_busy_keys.py catch these.
 """
 
 from __future__ import annotations
 
+from kvclient.ops.locks.lock_queue import LockQueue
 from kvclient.ops.requests import strong_write
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.strong_write import StrongAttempts
+from kvclient.state.key_turns import KeyTurns
 from kvnode.core.health import NodeHealth
 from kvnode.core.purge_pace import PurgePace
 from kvnode.server.cluster.peers import Peers
@@ -92,3 +94,17 @@ def recovery_is_unlimited(patch: Patcher) -> None:
 def no_key_is_hot(patch: Patcher) -> None:
     patch.setattr(ClientContext, "is_hot", lambda context, name: False)
     patch.setattr(strong_write, "_is_excess", lambda call, reply: False)
+
+
+def oldest_waiter_always_goes_first(patch: Patcher) -> None:
+    """No waiter seems to have used half of its timeout."""
+    take = KeyTurns.take
+    patch.setattr(KeyTurns, "take", lambda turns, deadline_s, timeout_s: take(turns, deadline_s, 0.0))
+
+
+def commit_is_sent_without_time_to_finish(patch: Patcher) -> None:
+    patch.setattr(KeyTurns, "commit_needs_s", lambda turns, timeout_s: 0.0)
+
+
+def waiter_takes_its_place_with_it(patch: Patcher) -> None:
+    patch.setattr(LockQueue, "pass_on_place", lambda queue, waiter: None)

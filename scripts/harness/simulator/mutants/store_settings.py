@@ -1,4 +1,4 @@
-"""Mutants of the rules for changing store settings (R121, R122, R197)."""
+"""Mutants of the rules for changing store settings (R121, R122, R197, R257)."""
 
 from __future__ import annotations
 
@@ -34,3 +34,16 @@ def unused_settings_are_written(patch: Patcher) -> None:
 def new_settings_ignore_old_nodes(patch: Patcher) -> None:
     """Accept a setting that some node would ignore."""
     patch.setattr(StoreChanges, "_check_versions", lambda store_changes, changes: None)
+
+
+def majority_does_not_wait_for_the_upgrade(patch: Patcher) -> None:
+    patch.setattr(store_record, "keeping_w_1", lambda wanted, current: wanted)
+
+
+def previous_command_lowers_a_majority(patch: Patcher) -> None:
+    patch.setattr(StoreChanges, "_keeping_majority", lambda changes, tables: tables)
+
+
+def new_default_replaces_an_applied_number(patch: Patcher) -> None:
+    """The merge of a file does not recognize the edit from 1 to "majority", and treats it like any other."""
+    patch.setattr(store_record, "MAJORITY", "another word")

@@ -1,4 +1,4 @@
-"""Store settings that the cluster decides, on virtual time (R120-R123)."""
+"""Store settings that the cluster decides, on virtual time (R120-R123, R257)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import msgpack
 import pytest
-from simulation.small import CONFIG, inside, serving
+from simulation.small import CONFIG, DYNAMO, inside, serving, serving_dynamo
 
 import kvclient
 from kvnode.config import Limits, StoreConfig, UserConfig, local, store_tables
@@ -23,6 +23,7 @@ from kvnode.server.cluster.view import ring_record
 from kvnode.server.rebalance.store_changes import StoreChanges
 from kvnode.testing.simulation.world import SimWorld
 from kvnode.tools.admin import diagnosis, store_settings
+from scripts.harness.simulator.mutants import store_settings as mutants
 
 
 def file(**stores):
@@ -33,6 +34,7 @@ def file(**stores):
 
 
 LIKES = file(likes={"type": "counter"})
+WITHOUT_W = replace(DYNAMO, stores={"default": StoreConfig()})
 MINUTE, HOUR = file(s={"ttl_s": 60}), file(s={"ttl_s": 3600})
 
 
@@ -585,3 +587,61 @@ async def test_a_node_takes_the_types_of_its_file_if_an_upgraded_node_already_ha
     await asyncio.sleep(5)
     assert in_use(world, "likes", "type") == ["counter"] * 3
     assert not problems(world)
+
+
+@pytest.mark.slow
+@inside(serving_dynamo)
+async def test_a_store_keeps_w_1_until_the_last_node_is_upgraded(world):
+    await asyncio.sleep(1)
+    await world.stop(2)
+    for host in world.hosts[:2]:
+        host.node.identities._engine.put_meta("version/n3", b"15", sync=True, callback=None)
+    async with client(world) as kv:
+        outcome = await apply(kv, WITHOUT_W)
+        assert (outcome.refused, outcome.is_postponed, in_use(world, "default", "w")) == ("", True, [1, 1])
+        world.start(2)
+        await asyncio.sleep(3)
+        await apply(kv, WITHOUT_W)
+        await asyncio.sleep(1)
+        assert in_use(world, "default", "w") == ["majority"] * 3
+
+
+@pytest.mark.slow
+@inside(serving)
+async def test_a_command_of_the_previous_release_does_not_lower_a_majority(world):
+    async with client(world) as kv:
+        for link in world.hosts[0].node.listener.clients:
+            link.greeting["version"] = 15
+        assert not (await apply(kv, file(default={"w": 1, "ttl_s": 60}))).refused
+        await asyncio.sleep(1)
+    assert (in_use(world, "default", "w"), in_use(world, "default", "ttl")) == (["majority"] * 3, [60] * 3)
+
+
+@pytest.mark.slow
+@inside(serving_dynamo)
+async def test_the_new_default_of_a_file_does_not_replace_a_number_that_was_applied(world):
+    async with client(world) as kv:
+        assert not (await apply(kv, replace(DYNAMO, stores={"default": StoreConfig(w=2)}))).refused
+    await restart(world, 0, DYNAMO)  # the node now knows of that change, and would propose a later edit of `w`
+    await restart(world, 0, WITHOUT_W)
+    await asyncio.sleep(2)
+    assert in_use(world, "default", "w") == [2] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("mutant", "test"),
+    [
+        (mutants.majority_does_not_wait_for_the_upgrade, test_a_store_keeps_w_1_until_the_last_node_is_upgraded),
+        (mutants.previous_command_lowers_a_majority, test_a_command_of_the_previous_release_does_not_lower_a_majority),
+        (
+            mutants.new_default_replaces_an_applied_number,
+            test_the_new_default_of_a_file_does_not_replace_a_number_that_was_applied,
+        ),
+    ],
+)
+def test_a_mutant_of_the_upgrade_to_a_majority_is_caught(mutant, test, monkeypatch):
+    mutant(monkeypatch)
+    with pytest.raises(AssertionError):
+        test()
