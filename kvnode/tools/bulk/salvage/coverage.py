@@ -9,7 +9,6 @@ During a membership change only the old ring counts, because its successor's new
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -39,6 +38,7 @@ class Coverage:
     has_damaged_partitions: bool = False
     """True if some partition survives only in damaged directories."""
     is_ring_lost: bool = False
+    """True if nodes are missing, and no ring says which partitions they had."""
 
     @property
     def is_complete(self) -> bool:
@@ -70,14 +70,15 @@ class Members:
     def __init__(self, nodes: Mapping[Path, OfflineRows]) -> None:
         """Read the directories. Raises StorageError or OSError."""
         self._ring = _latest_ring(nodes)
-        self._have_served = any(map(_has_served, nodes))
+        served = {identity.node for identity in map(_identity, nodes) if identity is not None and identity.is_bound}
+        self._lacks_peers = any(_peers(rows) - served for rows in nodes.values())
         self._names = {path: _member(self._ring, path, rows) for path, rows in nodes.items()} if self._ring else {}
 
     def coverage(self, damaged: Collection[Path]) -> Coverage:
         """Return what the directories lack, given that those in `damaged` have lost rows."""
         ring = self._ring
         if ring is None:
-            return Coverage(has_damaged_partitions=bool(damaged), is_ring_lost=self._have_served)
+            return Coverage(has_damaged_partitions=bool(damaged), is_ring_lost=self._lacks_peers)
         surviving = set(self._names.values())
         lost = _without_replica(ring, surviving)
         intact = {name for path, name in self._names.items() if path not in damaged}
@@ -116,20 +117,24 @@ def _latest_ring(nodes: Mapping[Path, OfflineRows]) -> RingRecord | None:
     return rings.get(max([latest, *rings]))
 
 
-def _has_served(path: Path) -> bool:
-    with suppress(DamagedRow):
-        if (identity := stopped.read_identity(path)) is not None:
-            return identity.is_bound
-    return True  # nothing shows that it has not
+def _identity(path: Path) -> data_dir.DirectoryIdentity | None:
+    try:
+        return stopped.read_identity(path)
+    except DamagedRow:
+        return None
+
+
+def _peers(rows: OfflineRows) -> set[str]:
+    """Return the names of the other nodes that a directory's node has met (R1)."""
+    return {name.removeprefix("binding/") for name, _ in rows.uncounted().scan_meta("binding/")}
 
 
 def _member(ring: RingRecord, path: Path, rows: OfflineRows) -> str | None:
     """Return the name of the member whose data the directory holds, or None if it is not known to be one's."""
-    with suppress(DamagedRow):
-        if (identity := stopped.read_identity(path)) is not None:
-            return next((node.id for node in ring.nodes if _is_directory_of(node, identity)), None)
-    # A node stores the id of each other node (R1), so the one that is left is the node itself.
-    peers = {name.removeprefix("binding/") for name, _ in rows.uncounted().scan_meta("binding/")}
+    if (identity := _identity(path)) is not None:
+        return next((node.id for node in ring.nodes if _is_directory_of(node, identity)), None)
+    # A node has met all the others, so the one that is left is the node itself.
+    peers = _peers(rows)
     others = [node.id for node in ring.nodes if node.id not in peers]
     return others[0] if len(others) == 1 else None
 
