@@ -54,8 +54,17 @@ def test_a_plan_shows_how_much_data_each_node_receives() -> None:
     planned = stats(
         node("n1"), node("n2"), node("n3", "joining"), is_joint=True, what="n3 joins", gets={"n3": 4}, progress=held
     )
-    assert ring.plan_text(planned) == "ring 7: n3 joins; n3 receives 4 of 8 partitions, about 2.7 MiB"
-    assert ring.plan_text(stats(node("n1"), node("n2"))) == "ring 7: n1, n2 (reverts to the previous ring)"
+    before = stats(node("n1"), node("n2"))
+    assert ring.plan_text(before, planned) == "ring 7: n3 joins; n3 receives 4 of 8 partitions, about 4.0 MiB"
+    assert ring.plan_text(planned, before) == "ring 7: n1, n2 (reverts to the previous ring)"
+
+
+def test_a_plan_does_not_count_a_node_that_is_down_as_empty() -> None:
+    before = stats(node("n1"), node("n2"), node("n3", "down"))
+    held = {name: {"bytes": 4 << 20} for name in ("n1", "n2")}
+    nodes = node("n1"), node("n2"), node("n3", "dead", stays=False), node("n3", "joining")
+    planned = stats(*nodes, is_joint=True, what="n3 is replaced", gets={"n3": 4}, progress=held)
+    assert ring.plan_text(before, planned).endswith("n3 receives 4 of 8 partitions, about 4.0 MiB")
 
 
 @pytest.mark.parametrize(
