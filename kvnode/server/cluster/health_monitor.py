@@ -91,7 +91,9 @@ class HealthMonitor:
         self._slot_ends_s = 0.0
         self._loop_s = self._sync_s = 0.0
         """The longest event-loop lag in the current sampling period. `_sync_s` is the longest disk write."""
-        self._completed = self._sync_ticks = self._activity = self._times_degraded = 0
+        self._write_ticks = self._sync_ticks = 0
+        """The age of the current write, and the time since the disk last completed a write or a probe."""
+        self._completed = self._probed = self._activity = self._times_degraded = 0
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
         """Return the handlers for probes and their replies, by message type."""
@@ -128,14 +130,18 @@ class HealthMonitor:
         """Sample the local delays, and update node health when a sampling period ends. Call it after `Peers.tick`."""
         groups = self._engine.groups
         if groups.is_idle:
-            self._sync_ticks = 0
+            self._write_ticks = self._sync_ticks = 0
         elif not groups.is_paused:  # the pause of a snapshot says nothing about the disk (R115)
-            self._sync_ticks = self._sync_ticks + 1 if groups.completed_count == self._completed else 1
+            is_same_write = groups.completed_count == self._completed
+            self._write_ticks = self._write_ticks + 1 if is_same_write else 1
+            # A write that waits for room in the log counts against the disk only while a probe waits too (R94).
+            self._sync_ticks = self._sync_ticks + 1 if is_same_write and groups.probe_count == self._probed else 1
         self._completed = groups.completed_count
-        sync_s = max(0.0, self._sync_ticks - 0.5) * TICK_S  # on average, it began half a tick before it was first seen
-        self._health.on_sync_age(sync_s)
-        self._health.is_hanging = sync_s >= LAG_S
-        self._sync_s = max(self._sync_s, sync_s)
+        self._probed = groups.probe_count
+        write_s = _age_s(self._write_ticks)
+        self._health.on_sync_age(write_s)
+        self._health.is_hanging = write_s >= LAG_S
+        self._sync_s = max(self._sync_s, write_s if self._health.is_hanging else _age_s(self._sync_ticks))
         self._loop_s = max(self._loop_s, self._peers.late_s)
         if now_s >= self._slot_ends_s:
             self._slot_ends_s = now_s + SLOT_S - TICK_S / 2
@@ -252,6 +258,10 @@ class HealthMonitor:
             "times_degraded": self._times_degraded,
             "delays_ms": delays_ms,
         }
+
+
+def _age_s(ticks: int) -> float:
+    return max(0.0, ticks - 0.5) * TICK_S  # on average, a write began half a tick before it was first seen
 
 
 def _probe(probing: _Probing, now_s: float) -> None:

@@ -31,6 +31,8 @@ _WORK_S_MAX: Final = 0.01
 
 A longer measurement is reduced to this value, because it means that the process was paused.
 """
+_IDLE_REST_S: Final = 0.0005
+"""An idle node's pause after each `_WORK_S_MAX` of transfers. Any pause lets the event loop run its other work."""
 _IDLE_SAMPLES_MAX: Final = 1
 """Maximum number of client latency samples per second at which a node still counts as idle.
 
@@ -55,6 +57,8 @@ class RepairBudget:
         self.is_idle = True
         """Whether the node had next to no client requests in the latest observation."""
         self._rests_until_s = now_s
+        self._worked_s = 0.0
+        """How long this node has worked on transfers since its latest pause, while it is idle."""
         self._observed_s = now_s
         self._used = (0, 0)
         self._in_use = (0.0, 0.0)
@@ -108,13 +112,19 @@ class RepairBudget:
         self.limiter.used_operations += 0 if self._limits_operations else operations
 
     def rest_after(self, began_s: float) -> None:
-        """Pause bulk transfers after a batch of work, unless the node is idle.
+        """Pause bulk transfers after a batch of work.
 
         `began_s` is the monotonic time at which the batch began. The pause limits transfers to half of the node's time,
-        or to as little as a quarter when client latency rises.
+        or to as little as a quarter when client latency rises. An idle node pauses only briefly and now and then, so
+        that a request need not wait for the batches of all streams.
         """
-        if not self.is_idle:
-            now_s = self._clock.monotonic_s()
+        now_s = self._clock.monotonic_s()
+        if self.is_idle:
+            self._worked_s += now_s - began_s
+            if self._worked_s >= _WORK_S_MAX:
+                self._worked_s = 0.0
+                self._rests_until_s = max(self._rests_until_s, now_s + _IDLE_REST_S)
+        else:
             self.charge(0, 0)  # the limiter attributes a rise in latency only to repair that it knows of
             rest_s = min(now_s - began_s, _WORK_S_MAX) * min(1.0 / self.limiter.share, _REST_FACTOR_MAX)
             self._rests_until_s = max(self._rests_until_s, now_s) + rest_s

@@ -85,7 +85,7 @@ from kvnode.server.node.readiness import Readiness
 from kvnode.server.node.status import StatusReport
 from kvnode.server.rebalance.store_file import StoreFile, load_saved
 from kvnode.server.repair.catch_up import CatchUp
-from kvnode.server.repair.slices import sliced
+from kvnode.server.repair.slices import RepairGate
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.disk_space import DiskSpace
 from kvnode.server.replica.register_cache import Registers
@@ -178,7 +178,9 @@ class Node:
             self.rpcs, self.dialer, engine, clock, limits, self.catch_up, self.background.reconfiguration.report
         )
         self._table.update(self._handlers())
-        self._table.update(sliced(self._table, self.rpcs, self.registers, self.background.streaming.is_filling))
+        is_filling = self.background.streaming.is_filling
+        gate = RepairGate(self.rpcs, self.registers, self.engine.groups, self.repair_budget, is_filling)
+        self._table.update(gate.wrap(self._table))
         if (on_write := hooks.on_write) is not None:
             self._table.update(reporting_writes(self._table, on_write))
         self.lifecycle = Lifecycle(

@@ -103,6 +103,7 @@ class FaultyEngine(DiskEngine):
         faulty = FaultyLog(log, self)
         self._rows.append_to_log = faulty.append
         self._rows.sync_log = faulty.sync
+        self._rows.probe_disk = faulty.probe
 
     def apply(self, faults: Faults) -> None:
         """Replace the injected faults."""
@@ -129,6 +130,11 @@ class FaultyLog:
     def sync(self) -> None:
         """Sync the log before a clean shutdown, applying any injected failure or delay."""
         self._log.sync()
+        self._apply(self._engine.faults)
+
+    def probe(self) -> None:
+        """Test the disk, applying any injected failure or delay."""
+        self._log.probe()
         self._apply(self._engine.faults)
 
     def _apply(self, faults: Faults) -> None:

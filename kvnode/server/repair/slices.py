@@ -1,25 +1,36 @@
-"""Applies a batch of repairs in slices if it names more large rows than the replica may load at once (R192).
+"""Applies a batch of hints, anti-entropy or streaming when the replica has room for it.
 
-The sender limits the size of its batch, but a thousand small tombstones can replace a thousand large values. Each slice
-is handled like a message of its own, so it passes the same checks. The sender gets one reply, after the last slice. If
-a slice is rejected, the sender repeats the whole batch, which is safe because repairs are idempotent.
+A batch waits while the rest of the write-ahead log is kept for clients (R94), and while transfers rest (R144). Each
+sender awaits its reply, which bounds the waiting batches.
+
+A batch is applied in slices if it names more large rows than the replica may load at once (R192). The sender limits the
+size of its batch, but a thousand small tombstones can replace a thousand large values. Each slice is handled like a
+message of its own, so it passes the same checks. The sender gets one reply, after the last slice. If a slice is
+rejected, the sender repeats the whole batch, which is safe because repairs are idempotent.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from kvclient.wire import codes
+from kvnode.core.marks import mark
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.cluster.validation import check_records
 from kvnode.server.repair.anti_entropy import codec
 from kvnode.server.replica.register_cache import Registers
+from kvnode.server.storage.group_commit import GroupCommitter
+
+_POLL_S: Final = 0.005
+_WAIT_S_MAX: Final = 5.0
+"""The longest wait of a batch for its turn, so that clients' writes cannot stop a transfer."""
 
 Batch = m.Hints | m.Records
 Reply = m.HintsReply | m.RecordsReply
@@ -27,29 +38,47 @@ Handler = Callable[[Any, Any], None]
 IsFilling = Callable[[bytes], bool]
 
 
-def sliced(
-    handlers: dict[type[m.Message], Handler], rpcs: RpcTable, registers: Registers, is_filling: IsFilling
-) -> dict[type[m.Message], Handler]:
-    """Return replacements for those of `handlers` that apply batches of repairs.
+class RepairGate:
+    """Decides when a batch of repairs is applied, and whether as a whole."""
 
-    `is_filling` tells whether a row key is in a partition of which this node is still receiving its first copy.
-    """
-    kinds = (m.Hints, m.Records)
-    return {kind: partial(_handle, handlers[kind], rpcs, registers, is_filling) for kind in kinds}
+    def __init__(
+        self, rpcs: RpcTable, registers: Registers, groups: GroupCommitter, budget: RepairBudget, is_filling: IsFilling
+    ) -> None:
+        """`is_filling` tells whether a row key is in a partition of which this node is receiving its first copy."""
+        self.rpcs = rpcs
+        self.registers = registers
+        self._groups = groups
+        self._budget = budget
+        self._is_filling = is_filling
 
+    def wrap(self, handlers: dict[type[m.Message], Handler]) -> dict[type[m.Message], Handler]:
+        """Return replacements for those of `handlers` that apply batches of repairs."""
+        return {kind: partial(self._handle, handlers[kind]) for kind in (m.Hints, m.Records)}
 
-def _handle(
-    handler: Handler, rpcs: RpcTable, registers: Registers, is_filling: IsFilling, link: Link, batch: Batch
-) -> None:
-    view = rpcs.peers.view
-    keys = _keys(batch)
-    # A new replica lacks the rows, so looking for them would only slow down the transfer.
-    is_streamed = isinstance(batch, m.Records) and bool(keys) and is_filling(keys[0]) and is_filling(keys[-1])
-    if is_streamed or not batch.number or batch.epoch != view.epoch or registers.preload(keys) == len(keys):
-        handler(link, batch)
-    else:
-        _validate(batch, registers)
-        _Slices(handler, rpcs, registers, link, batch).apply_next()
+    def wait_s(self, batch: Batch) -> float:
+        """Return how long `batch` should wait before it asks again, or 0 if it may be applied now."""
+        if not self._groups.has_spare_room:
+            return _POLL_S
+        # A batch of hints is small, and the rests of a stream could starve it (R184).
+        return self._budget.rest_s() if isinstance(batch, m.Records) else 0.0
+
+    def loadable(self, batch: Batch, keys: list[bytes]) -> int:
+        """Return how many of the first `keys` of `batch` the replica may work on at once."""
+        # A new replica lacks the rows, so looking for them would only slow down the transfer.
+        is_streamed = isinstance(batch, m.Records) and bool(keys) and all(map(self._is_filling, (keys[0], keys[-1])))
+        return len(keys) if is_streamed else self.registers.preload(keys)
+
+    def _handle(self, handler: Handler, link: Link, batch: Batch) -> None:
+        keys = _keys(batch)
+        if not batch.number or batch.epoch != self.rpcs.peers.view.epoch:  # a read repair, or a batch to reject
+            handler(link, batch)
+        elif self.wait_s(batch):
+            mark("repairs-wait-for-their-turn")
+            _Slices(self, handler, link, batch).resume()
+        elif self.loadable(batch, keys) == len(keys):
+            handler(link, batch)
+        else:
+            _Slices(self, handler, link, batch).apply_next()
 
 
 def _keys(batch: Batch) -> list[bytes]:
@@ -66,12 +95,15 @@ def _validate(batch: Batch, registers: Registers) -> None:
 class _Slices:
     """One batch that is being applied. It is also the link on which the handler replies to each slice."""
 
-    def __init__(self, handler: Handler, rpcs: RpcTable, registers: Registers, link: Link, batch: Batch) -> None:
+    def __init__(self, gate: RepairGate, handler: Handler, link: Link, batch: Batch) -> None:
+        _validate(batch, gate.registers)
         self.index = link.index
         self.requests = 0
+        self._gate = gate
         self._handler = handler
-        self._rpcs = rpcs
-        self._registers = registers
+        self._rpcs = gate.rpcs
+        self._registers = registers = gate.registers
+        self._waits_until_s = gate.rpcs.batcher.now_s() + _WAIT_S_MAX
         self._link = link
         self._batch = batch
         self._keys = _keys(batch)
@@ -87,7 +119,7 @@ class _Slices:
     def apply_next(self) -> None:
         batch = self._batch
         start = self._end
-        self._start, self._end = start, start + self._registers.preload(self._keys[start:])
+        self._start, self._end = start, start + self._gate.loadable(batch, self._keys[start:])
         fields = batch.fields[m.RECORD_FIELDS * start : m.RECORD_FIELDS * self._end]
         if isinstance(batch, m.Records):
             settled = [at - start for at in self._settled if start <= at < self._end]
@@ -101,7 +133,7 @@ class _Slices:
         total = self._add(message)
         if self._end == len(self._keys):
             return self._link.send(total)
-        self._rpcs.pause(self._resume, 0.0)
+        self._rpcs.pause(self.resume, 0.0)
         return True
 
     def send_short(self, message: m.Message) -> bool:
@@ -115,12 +147,15 @@ class _Slices:
         self._changed += reply.changed
         return replace(reply, changed=self._changed)
 
-    def _resume(self) -> None:
+    def resume(self) -> None:
+        """Apply the next slice, once the replica has room for it."""
         registers = self._registers
         if self._rpcs.is_stopped or not self.is_open:
             return
-        if registers.loads.is_full:
-            registers.loads.when_free(self._resume)
+        if (wait_s := self._gate.wait_s(self._batch)) and self._rpcs.batcher.now_s() < self._waits_until_s:
+            self._rpcs.pause(self.resume, wait_s)
+        elif registers.loads.is_full:
+            registers.loads.when_free(self.resume)
         elif all(registers.removals.has_spared(key, self._removals) for key in self._keys[self._end :]):
             self.apply_next()
         else:  # the record could revive the key (R37)

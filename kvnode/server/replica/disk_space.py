@@ -100,5 +100,5 @@ class DiskSpace:
         if not self._engine.writable:
             return "disk full: free space is down to the reserve; delete keys or add disk space"
         if self._groups.is_behind:
-            return "disk too slow: the write-ahead log is full until the database has stored its earlier rows"
+            return "too many writes: the write-ahead log is full until the database has stored its earlier rows"
         return f"disk too slow: more than {self.backlog_bytes_max} bytes are waiting to be written"

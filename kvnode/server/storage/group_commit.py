@@ -11,7 +11,7 @@ Invariants:
 
 A group holds at most `GROUP_ROWS_MAX` rows and about `GROUP_BYTES_MAX` bytes, so that a burst cannot make one sync take
 seconds. Further rows wait in later groups. No row is rejected here; callers apply backpressure based on
-`backlog_bytes` and `is_behind`.
+`backlog_bytes`, `is_behind` and `has_spare_room`.
 
 PostgreSQL's "fsyncgate" shows why a failed sync stops the node, and is not retried.
 """
@@ -32,6 +32,8 @@ GROUP_BYTES_MAX: Final = 8 << 20
 
 It is half of the default write buffer, or about 10 ms of writing on a slow disk.
 """
+_SPARE_BYTES: Final = 2 << 20
+"""The backlog up to which background writes go on."""
 
 Callback = Callable[[], None]
 
@@ -86,8 +88,12 @@ class GroupCommitter:
         """False while the disk is too full for normal writes. The storage engine updates it."""
         self.is_behind = False
         """True while the database cannot take rows as fast as they are logged (R94). The engine updates it."""
+        self.is_crowded = False
+        """True while the rest of the log is kept for clients' writes (R94). The engine updates it."""
         self.completed_count = 0
         """The number of groups that have completed."""
+        self.probe_count = 0
+        """The number of syncs with which the engine has tested the disk while a group waited for room in the log."""
         self.is_paused = False
         """True between `pause` and `resume`."""
         self._is_withheld = False
@@ -100,6 +106,11 @@ class GroupCommitter:
     def is_idle(self) -> bool:
         """True if no write is pending or in progress, or if a write has failed."""
         return self.failure is not None or not (self._scheduled or self._written or self._full or self._open.rows)
+
+    @property
+    def has_spare_room(self) -> bool:
+        """Whether a batch of background writes leaves enough room in the log for the writes of clients (R94)."""
+        return not (self.is_crowded or self._full or self._open.is_full or self.backlog_bytes > _SPARE_BYTES)
 
     def pending_keys(self, keys_max: int) -> list[bytes] | None:
         """Return the keys of all incomplete groups, which a scan may not see yet, or None if they exceed `keys_max`."""

@@ -11,7 +11,7 @@ database:
    be reused.
 
 If the new segment fills up before the checkpoint ends, it may grow by half. After that, writes wait, which bounds
-memory and disk space.
+memory and disk space. Background writes wait much earlier, so that the rest is left to clients.
 
 `Checkpoint` is the type of such a log position. After a crash, the log has a *tail*: the place after its last record,
 at which the next start resumes it. The *witness* is a small file that records how far the log has been synced, so that
@@ -54,6 +54,8 @@ _SLICE_BYTES: Final = 512 * 1024
 _REMOVED_MIN: Final = 16
 """Fewer removed keys than this are cheaper to look up than to remember as gaps (R96)."""
 _OVERFLOW: Final = 1.5
+_CROWDED: Final = 0.5
+"""The fill of the new segment from which background writes wait for the end of the checkpoint."""
 _RETRY_S: Final = 0.02
 _BEHIND_S: Final = 1.0
 """How long the write-ahead log may stay full before new writes are rejected as overloaded.
@@ -162,10 +164,8 @@ class LoggedRows:
         """A hook that the log-writing thread calls before it appends each group commit."""
         self.append_to_log: Callable[[Rows, bool], None] = log.append
         self.sync_log: Callback = log.sync
-        """The function that syncs the log.
-
-        It is an attribute so that fault injection can replace it; the methods of the compiled `log` cannot be patched.
-        """
+        self.probe_disk: Callback = log.probe
+        """These are attributes so that fault injection can replace them, which the compiled `log` does not allow."""
         self._database = database
         self._save_progress = save_progress
         self._loop = loop
@@ -184,6 +184,7 @@ class LoggedRows:
         self._group = Group()
         """The batch of rows that is being appended to the log, or that waits for room in the log."""
         self._is_waiting = False
+        self._is_probing = False
         self._is_switching = False
         self._requests: list[Callback] = []
         """Callbacks that wait for a checkpoint (a move of logged rows to the database) that has not started yet."""
@@ -334,11 +335,14 @@ class LoggedRows:
         if self._target is None:
             if fill >= 1 or self._requests:
                 self._begin_checkpoint()
-        elif fill >= 1:
-            if self._behind_timer is None:
+        elif fill >= _CROWDED:
+            self.groups.is_crowded = True
+            if fill >= 1 and self._behind_timer is None:
                 self._behind_timer = self._loop.call_later(_BEHIND_S, self._on_behind)
             if fill >= _OVERFLOW:
                 self._is_waiting = True
+                if not self._is_probing:
+                    self._probe()
                 return
         if group.sync or self._is_switching or group.bytes >= _INLINE_BYTES_MAX:
             job, on_done, on_error = self._append_job
@@ -375,6 +379,16 @@ class LoggedRows:
         self._is_witness_due = False
         if self._is_running:
             self._syncer.submit(self.log.write_witness, None, self.groups.failed)
+
+    def _probe(self) -> None:
+        """Test the disk while a group waits for room, so that the wait counts against the disk only if that is slow."""
+        self._is_probing = self._is_waiting and self._is_running
+        if self._is_probing:
+            self._syncer.submit(self.probe_disk, self._on_probed, self.groups.failed)
+
+    def _on_probed(self) -> None:
+        self.groups.probe_count += 1
+        self._loop.call_later(_RETRY_S, self._probe)
 
     def _form_group(self) -> None:
         self.groups.remove_meta(_BARRIER, sync=False, callback=None)
@@ -420,7 +434,7 @@ class LoggedRows:
         if not self._is_running:
             return
         self._target = None
-        self.groups.is_behind = False
+        self.groups.is_behind = self.groups.is_crowded = False
         if self._behind_timer is not None:
             self._behind_timer.cancel()
             self._behind_timer = None

@@ -117,6 +117,11 @@ class LogWriter:
             encode_header(self._cycle, self._salt, sequence=0, synced=self._synced, payload=b""), b"", 0, HEADER_BYTES
         )
 
+    def probe(self) -> None:
+        """Write and sync one sector, to test the disk. Like `write_witness`, it does not disturb an append."""
+        self.write_witness()
+        self._witness.sync()
+
     def remove(self) -> None:
         """Delete the log's files.
 

@@ -9,7 +9,7 @@ from kvclient.wire import codes
 from kvnode.config import Limits
 from kvnode.server import messages as m
 from kvnode.server.repair.anti_entropy import codec
-from kvnode.server.repair.slices import sliced
+from kvnode.server.repair.slices import RepairGate
 
 KEYS = [f"k{number}" for number in range(6)]
 
@@ -50,7 +50,8 @@ def test_each_slice_marks_its_own_settled_records(world):
         link.send(m.RecordsReply(7, 0))
 
     slices, node, keys = [], world.hosts[0].node, list(map(world.row_key, KEYS))
-    handlers = sliced(dict.fromkeys(node._table, handle), node.rpcs, node.registers, lambda key: False)
+    gate = RepairGate(node.rpcs, node.registers, node.engine.groups, node.repair_budget, lambda key: False)
+    handlers = gate.wrap(dict.fromkeys(node._table, handle))
     fields = [field for key in keys for field in (key, b"", b"", b"", b"")]
     handlers[m.Records](Call(7), m.Records(7, EPOCH, fields, codec.pack_numbers([0, 3, 5])))
     world.run(1.0)
@@ -75,3 +76,33 @@ def test_a_stalled_disk_does_not_stop_reads(world):
     assert reads[-1].reply is None
     world.run(1.0)
     assert all(read.value for read in reads)
+
+
+def send_repair(world, kind):
+    """Send one small eventual write, as a repair, to a node whose log is short of room."""
+    other = World(1)
+    other.write("new", b"v")
+    other.run()
+    fields = [world.row_key("new"), b"", b"", b"", other.register(0, "new").latest.overlay]
+    call, node = Call(7), world.hosts[0].node
+    node.engine.groups.is_crowded = True
+    node.on_batch(call, [kind(7, EPOCH, fields) if kind is m.Records else kind(7, EPOCH, fields, m.UNKNOWN_REMOVALS)])
+    return call
+
+
+@pytest.mark.reaches("repairs-wait-for-their-turn")
+@pytest.mark.parametrize("kind", [m.Records, m.Hints])
+def test_repairs_leave_the_rest_of_the_log_to_clients(world, kind):
+    call, put = send_repair(world, kind), world.put("client", b"v")
+    world.run(1.0)
+    assert (put.kind, call.reply, world.read("new")) == (m.Applied, None, None)
+    world.hosts[0].node.engine.groups.is_crowded = False
+    world.run(0.1)
+    assert call.reply is not None
+    assert world.read("new") == b"v"
+
+
+def test_a_log_that_stays_crowded_does_not_stop_repairs(world):
+    call = send_repair(world, m.Records)
+    world.run(6.0)
+    assert call.reply.changed == 1

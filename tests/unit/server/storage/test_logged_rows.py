@@ -149,3 +149,35 @@ def test_a_record_whose_sync_failed_leaves_no_hole_in_a_resumed_log() -> None:
     bench = Bench(bench.disk.crashed(is_power_cut=True))
     keys = [b"before", b"failed", b"after"]
     assert list(filter(bench.rows.get, keys)) == keys
+
+
+def test_background_writes_wait_long_before_the_log_is_full() -> None:
+    bench = Bench()
+    bench.database.is_stalled = True
+    count = 0
+    while bench.rows.groups.has_spare_room:
+        bench.put(b"%02d" % count)
+        count += 1
+        assert count <= 2 * SEGMENT_RECORDS
+    for number in range(SEGMENT_RECORDS - 1):  # what is left for clients
+        bench.put(b"client %d" % number)
+    assert len(bench.acknowledged) == count + SEGMENT_RECORDS - 1
+    bench.database.is_stalled = False
+    bench.run()
+    assert bench.rows.groups.has_spare_room
+
+
+def test_the_disk_is_probed_only_while_a_write_waits_for_room() -> None:
+    bench = Bench()
+    groups = bench.rows.groups
+    bench.database.is_stalled = True
+    for number in range(3 * SEGMENT_RECORDS):
+        assert groups.probe_count == 0 or len(bench.acknowledged) < number
+        bench.put(b"%02d" % number)
+    assert groups.probe_count > 1
+    bench.database.is_stalled = False
+    bench.run()
+    bench.run()
+    count = groups.probe_count
+    bench.run()
+    assert groups.probe_count == count
