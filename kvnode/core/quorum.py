@@ -150,6 +150,10 @@ class Voters:
         """Bitmask of the nodes that are in the new replica set but not in the current one."""
         return self.joining & ~self.members
 
+    def is_leaving(self, replica: int) -> bool:
+        """Return whether a membership change takes the key away from the node whose bit is `replica`."""
+        return self.joining != 0 and self.members & ~self.joining & replica != 0
+
     def min_replies(self, w: int) -> int:
         """Return the `min_replies` of a strong write that asks for `w` replicas, or 0 if any round has as many (R27).
 

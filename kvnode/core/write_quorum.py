@@ -10,6 +10,9 @@ the write. That copy is not required in two cases:
 - The coordinator's disk is slow, and a *stand-in* has acknowledged. A stand-in is a replica that has stored both the
   write and a hint for every other replica. The hints deliver the write even if the coordinator crashes before its own
   copy is durable.
+
+During a membership change, W copies are needed among the old replicas and among the new ones (R41). With W = 1, the
+coordinator's copy therefore suffices only if the coordinator stays a replica.
 """
 
 from __future__ import annotations
@@ -85,6 +88,4 @@ class WriteAcks:
         return not self._suffice(self.holders | self.awaited)
 
     def _suffice(self, replicas: int) -> bool:
-        if self._w == 1 and replicas & self._local & self._voters.members:
-            return True  # even in a joint ring, because a replica that leaves passes on its writes (R41, R43)
         return self._voters.includes_at_least(replicas, self._w)

@@ -164,11 +164,24 @@ def write_at_leaving_replica() -> tuple[MembershipWorld, int, int, int]:
     old replicas.
     """
     world, a, b, c, d = four()
-    world.exchange(c, d, a, b, c, d)
+    world.exchange(c, d, a, b, d)
     catch(world, m.Entry)
-    write(world, b"v", c)
+    write(world, b"v", c)  # c has not learned of the change
     world.finish_change(a, b, d)
     return world, a, b, c
+
+
+def the_removal_of_rows_leaves_room_in_the_log() -> None:
+    """R94."""
+    world, a, b, c, d = four()
+    world.exchange(c, d, a, b, c, d)
+    settle(world)
+    world.hosts[c].node.engine.groups.is_crowded = True
+    world.end()
+    claim(world.hosts[c].node.background.streaming.leaving, "the removal of rows fills the log")
+    world.hosts[c].node.engine.groups.is_crowded = False
+    world.run(1.0)
+    assert not world.hosts[c].node.background.streaming.leaving
 
 
 def a_leaving_replica_transfers_its_eventual_writes() -> None:
@@ -197,7 +210,7 @@ def a_leaving_replica_transfers_its_writes_after_a_crash() -> None:
 def a_leaving_replica_waits_for_its_disk() -> None:
     """J6: the new ring reaches the disk before the write does, and the write is acknowledged afterwards."""
     world, a, b, c, d = four()
-    world.exchange(c, d, a, b, c, d)
+    world.exchange(c, d, a, b, d)
     catch(world, m.Entry)
     world.finish_change(a, b, d)
     world.hold_disk(c)
@@ -272,6 +285,7 @@ def a_hint_is_kept_while_its_holder_is_inactive() -> None:
 
 
 CASES = [
+    Case("R94", the_removal_of_rows_leaves_room_in_the_log, mutants.removal_of_rows_never_pauses),
     Case("R43", data_that_is_streamed_again_is_not_dropped, mutants.cleanup_ignores_epoch_change),
     Case("R43", a_former_replica_stores_no_late_commit, mutants.former_replica_accepts_key),
     Case("R40", a_transaction_at_a_former_replica_restores_no_purged_value, mutants.former_replica_runs_rounds),

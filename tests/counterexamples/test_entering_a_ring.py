@@ -46,6 +46,7 @@ def the_only_copy_of_a_write_survives_the_removal_of_old_rows() -> None:
             stall_before_activation(world, c, world.membership)
             for _ in range(steps):
                 step_disk(world, c)
+                world.run(0.005)  # the removal pauses while groups are queued
             has_entered = world.hosts[c].node.view.is_active
             world.crash(c, keep_unsynced=100)
             world.restart(c)

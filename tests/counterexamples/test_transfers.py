@@ -114,14 +114,14 @@ def a_batch_that_a_power_cut_undoes_is_sent_again() -> None:
 
 
 def a_former_replica_hands_over_a_write_that_only_it_has() -> None:
-    """R43, R143: the write came after the streaming, and the other replicas' fingerprints lack it."""
+    """R43, R143: the change has not waited for the streams of c, and the other replicas' fingerprints lack it."""
     world, a, b, c, d = four(limits=Limits(hint_bytes_max=0))
-    world.exchange(c, d, a, b, c, d)
-    settle(world)
-    lost = [catch(world, m.Entry, m.Entries, source=c, target=other) for other in (a, b, d)]
+    lost = catch(world, m.Entry, source=c)
     write(world, b"only here", c)
-    for each in lost:
-        each.stop()
+    lost.stop()
+    world.exchange(c, d, a, b, d)
+    settle(world)
+    world.finish_change(a, b, c, d)
     world.end()
     assert removed_at(world, c)
     claim(world.read("k", a) == b"only here", "an acknowledged write was dropped")

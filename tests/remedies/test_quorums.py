@@ -77,7 +77,7 @@ def test_paxos_quorums_that_miss_a_majority_are_corrected_before_they_are_applie
     assert site.quotes[0] not in site.kvnode("apply", "--yes")
 
 
-@pytest.mark.remedy("a read can miss a write although")
+@pytest.mark.remedy("during this change, a read can miss a write")
 @pytest.mark.parametrize("remedy", ['w = 3\nconsistency = "quorum"', "w = 2\nr = 2"])
 def test_majorities_keep_their_overlap_while_a_node_leaves(site, remedy):
     site.up("[stores.carts]\nw = 3", nodes=4)

@@ -22,11 +22,23 @@ STREAMING = (m.CheckRows, m.Records, m.PartitionStreamed)
 
 
 class MembershipWorld(World):
-    """A `World` with some members and one extra candidate node. A membership change completes only after `end`."""
+    """A `World` with some members and one extra candidate node. A membership change completes only after `end`.
 
-    def __init__(self, members: int = 3, *, store: StoreConfig | None = None, limits: Limits | None = None) -> None:
+    By default, it does not wait for streams that it can do without, as if they had been stalled for long (R42).
+    """
+
+    def __init__(
+        self, members: int = 3, *, store: StoreConfig | None = None, limits: Limits | None = None, waits: bool = False
+    ) -> None:
+        self._waits = waits
         super().__init__(members + 1, store=store, limits=limits, members=members)
         self._progress = catch(self, m.Progress, optional=True)
+
+    def _start(self, *arguments: Any, **options: Any) -> Any:
+        host = super()._start(*arguments, **options)
+        if not self._waits:
+            host.node.background.reconfiguration.stalled_s = 0.0
+        return host
 
     @property
     def membership(self) -> Epoch:
@@ -78,13 +90,13 @@ class MembershipWorld(World):
 
 
 def four(
-    *, store: StoreConfig | None = None, limits: Limits | None = None
+    *, store: StoreConfig | None = None, limits: Limits | None = None, waits: bool = False
 ) -> tuple[MembershipWorld, int, int, int, int]:
     """Return a world with four nodes, the three replicas of "k", and the candidate.
 
     The value "old" has been written to "k" through the first replica.
     """
-    world = MembershipWorld(store=store, limits=limits)
+    world = MembershipWorld(store=store, limits=limits, waits=waits)
     a, b, c = world.owners("k")
     put(world, b"old", a)
     settle(world)

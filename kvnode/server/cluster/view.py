@@ -137,10 +137,15 @@ class View:
         """Whether replicas that missed writes stay stale until a read or a manual repair updates them (R182)."""
         epoch = epoch or initial_epoch(config)
         self.counts = ReplicaCounts(epoch.ring)
+        self.membership = epoch
         self.adopt(epoch)
 
     def adopt(self, epoch: Epoch) -> None:
         """Switch to `epoch` and recompute all placements."""
+        self.ends_change = self.membership.is_joint and epoch.number == self.membership.number + 1
+        """Whether this node has come to the current ring from the joint ring that it completes or aborts."""
+        self.has_streamed = False
+        """Whether this node has reported that the current membership change need not wait for its streams (R42)."""
         self.membership = epoch
         self.counts.adopt(epoch)
         self.epoch = epoch.number

@@ -18,6 +18,7 @@ two of n2, n3 and n4 have it.
 
 Work that completes its quorum in the old ring is not repeated. A change passes through a *joint* ring, in which a write
 needs a quorum of both sets of replicas (R41), and the old replicas stream what they have stored to the new ones.
+`ring_check` keeps a replica that is leaving from answering alone once the change has ended elsewhere.
 
 A strong operation stays in its key's queue while this node is a replica, and its next round uses the new ring.
 Otherwise it starts again too. The exception is a proposed write, which the client must retry under its operation id.

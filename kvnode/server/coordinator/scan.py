@@ -27,6 +27,8 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.error_boundary import ErrorBoundary
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import MOVED_S, NEXT_REPLY, Rpc, RpcTable, Steps, sleep
+from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator import ring_check
 from kvnode.server.coordinator.count import count_keys
 from kvnode.server.coordinator.eventual.lww import Eventual
 from kvnode.server.coordinator.page import PageReader
@@ -123,8 +125,16 @@ class Scans:
         if scan.options & m.SCAN_COMPLETE and not self._is_confirmed_by_client(scan):
             rpc = self._rpcs.begin(request)
             rpc.run(self._confirm_ring(rpc, request, scan))
+        elif self._view.membership.is_joint and (leaving := self._leaving(scan)):
+            resume = partial(self._backlog.take_slow, request, partial(self._read, request, scan))
+            ring_check.check(self._rpcs, request, leaving, self._timeout_s, resume)
         else:
             self._read(request, scan)
+
+    def _leaving(self, scan: m.Scan) -> list[Placement]:
+        """Return the placements for which this node must check its ring before it lists them (R41)."""
+        placements = self._view.of_store(scan.store)
+        return [placements[number] for number in scan.partitions if ring_check.is_due(self._view, placements[number])]
 
     def _is_confirmed_by_client(self, scan: m.Scan) -> bool:
         """Return whether this node can skip asking other nodes to confirm its ring before it serves `scan` (R164).

@@ -3,7 +3,7 @@
 The ring that follows epoch e is decided once, by an ordinary linearizable create-if-absent of a key reserved for e.
 Concurrent proposers therefore agree on one ring, and later proposers learn that ring.
 
-One node, the *driver*, completes or aborts a change. It is the first live node in name order. It keeps no state,
+One node, the *driver*, completes or aborts a change. It is the first live node in name order. It keeps only timers,
 because each step follows from the ring and the nodes' progress reports. Another node can therefore take over as soon as
 the driver fails, and two concurrent drivers are harmless.
 
@@ -42,8 +42,13 @@ _STEP_S: Final = 0.2
 _PROPOSE_MS: Final = 5000
 _WITHOUT_QUORUM_S: Final = 30.0
 """A change is aborted automatically after it has left some key without a quorum for this long."""
+_STALLED_S: Final = 10.0
+"""A change that is otherwise complete stops waiting for the remaining streams once none has finished for this long."""
 _SHOWN: Final = ("epoch", "have", "wanted", "leaving", "bytes", "keys", "received_bytes", "filled", "to_fill")
 """The fields of a node's progress report that are passed on to the CLI."""
+
+_UNKNOWN: Final = 1 << 62
+"""Stands for the unfinished streams of a node that has not reported in the joint ring."""
 
 Reports = dict[str, dict[str, Any]]
 
@@ -79,6 +84,11 @@ class Reconfiguration:
 
         The change is aborted once this is more than `_WITHOUT_QUORUM_S` ago.
         """
+        self.stalled_s = _STALLED_S
+        self._unsent: tuple[int, dict[str, int]] = (0, {})
+        """The epoch, and the least number of unfinished streams that each node has reported in it."""
+        self._streamed_s = 0.0
+        """The monotonic time at which `_unsent` last changed."""
 
     # -- progress reports
 
@@ -86,11 +96,15 @@ class Reconfiguration:
         """Return this node's epoch, its streaming and cleanup progress, and the nodes that have asked it to join."""
         received, total = self._streaming.progress()
         candidates = self._identities.candidates()
+        unsent = self._streaming.unsent(self._healthy()) if self._view.membership.is_joint else 0
+        if not unsent:
+            self._view.has_streamed = True  # this report may end the change
         return {
             "epoch": self._view.epoch,
             "ids": self._identities.bound,
             "have": received,
             "wanted": total,
+            "unsent": unsent,
             **self._streaming.transferred(),
             "leaving": len(self._streaming.leaving),
             "bytes": self._streaming.stored_bytes,
@@ -100,6 +114,13 @@ class Reconfiguration:
                 each.node.node_id for each, _ in candidates if self._identities.keeps_other_types(each.types)
             ],
         }
+
+    def _healthy(self) -> int:
+        """Return the bitmask of the nodes that respond and are not degraded."""
+        peers = self._peers
+        degraded = [at for at in self._view.others if peers.health_table.rows[at].degraded]
+        degraded += [self._view.local] if peers.health.degraded else []
+        return peers.responsive & ~sum(1 << at for at in degraded)
 
     def _gather(self, rpc: Rpc, wait_s: float = REPORT_S) -> Waiting[Reports]:
         """Collect the progress reports of this node and of all peers that reply, by node name."""
@@ -319,7 +340,7 @@ class Reconfiguration:
                 is_full = self._peers.health_table.rows[self._view.names.index(name)].degraded == DISK_FULL
                 remedy = " and a full disk (free some space there if it gets no further)" if is_full else ""
                 reasons.append(f"{name} has {report['have']} of {report['wanted']} partitions{remedy}")
-        return reasons
+        return reasons or [f"{name} is still sending its data" for name in self._still_streaming(reports)]
 
     # -- proposing the next ring
 
@@ -395,7 +416,7 @@ class Reconfiguration:
             epoch = self._view.membership
             if not epoch.is_joint:
                 return
-            if self._may_follow(reports):
+            if self._may_follow(reports) and not self._awaits_streams(reports):
                 promised = max(Ballot(report["promised"]) for report in reports.values())
                 yield from self.propose(rpc, membership.finish_change(epoch, promised))
             elif self._blocks_quorum(reports):
@@ -413,6 +434,31 @@ class Reconfiguration:
             if report["epoch"] == number and report["have"] == report["wanted"]
         )
         return all(not voters.joining or voters.can_finish_change(whole) for voters in self._view.voters)
+
+    def _awaits_streams(self, reports: Reports) -> bool:
+        """Return whether a healthy node may still hold the only copy of an eventual write that it must stream (R42)."""
+        number = self._view.membership.number
+        now_s = self._clock.monotonic_s()
+        if self._unsent[0] != number:
+            self._unsent, self._streamed_s = (number, {}), now_s
+        least = self._unsent[1]
+        streaming = self._still_streaming(reports)
+        for name, unsent in streaming.items():
+            if unsent < least.get(name, inf):
+                least[name], self._streamed_s = unsent, now_s
+        return bool(streaming) and now_s < self._streamed_s + self.stalled_s
+
+    def _still_streaming(self, reports: Reports) -> dict[str, int]:
+        """Return the healthy nodes that have unfinished streams, with their number if it is known."""
+        view = self._view
+        healthy = self._healthy()
+        counts = {}
+        for node in view.membership.ring.nodes:
+            if node.id in view.names and healthy >> view.names.index(node.id) & 1:
+                report = reports.get(node.id)
+                is_known = report is not None and report["epoch"] == view.membership.number
+                counts[node.id] = report.get("unsent", 0) if report and is_known else _UNKNOWN  # 0.12 reports none
+        return {name: count for name, count in counts.items() if count}
 
     def _blocks_quorum(self, reports: Reports) -> bool:
         """Return whether the membership change has left some key without a quorum for too long.
@@ -490,7 +536,7 @@ def _progress(number: int, epoch: int) -> m.Progress:
 
 def _checked(stats: dict[str, Any]) -> dict[str, Any]:
     """Validate and return a peer's progress report. Raises MessageError if it is malformed."""
-    numbers = [stats.get(field) for field in ("epoch", "have", "wanted", "leaving")]
+    numbers = [stats.get("unsent", 0), *(stats.get(field) for field in ("epoch", "have", "wanted", "leaving"))]
     if any(type(number) is not int for number in numbers) or type(stats.get("ids")) is not dict:
         raise m.MessageError("progress report has missing or invalid counters or node ids")
     if type(promised := stats.get("promised")) is not bytes or (promised and not is_ballot(promised)):

@@ -4,13 +4,13 @@ The order affects only the cost of the change. Each old replica sorts the partit
 preference lists, so that the senders share the work.
 
 A partition goes to its new replicas first, and then to the replicas that already had it. The existing replicas mostly
-need only digests, which the sender computes while it reads the rows for the new replicas. This order does not delay the
+need only digests, which the sender computes while it reads the rows for the new replicas. This order hardly delays the
 change, because the change must wait for the new replicas anyway.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from typing import Final
 
 from kvnode.server.cluster.view import View
@@ -30,6 +30,8 @@ class StreamOrder:
         """For each receiving node, the partitions that may be streamed to it next."""
         self.streams: defaultdict[int, int] = defaultdict(int)
         """Maps each receiving node's index to the number of streams that are running to it."""
+        self.unsent: Counter[int] = Counter()
+        """For each receiving node, the number of partitions that it has not got yet."""
         self._empty: dict[int, int] = {}
         """Maps each partition to the bitmask of the new replicas to which it must still be streamed.
 
@@ -43,6 +45,7 @@ class StreamOrder:
         ]
         for _, partition, voters in sorted(sent):
             receivers = [index for index in view.others if any(it.joining >> index & 1 for it in voters)]
+            self.unsent.update(receivers)
             empty = [index for index in receivers if any(it.joining_only >> index & 1 for it in voters)]
             if empty:
                 self._empty[partition] = sum(1 << index for index in empty)

@@ -139,6 +139,8 @@ class Streaming:
         """
         self._sent: dict[int, int] = {}
         """Maps a partition to a bitmask of the nodes to which this process has streamed it in the current ring."""
+        self._order: StreamOrder | None = None
+        """The outgoing streams, or None until they have begun in the current ring."""
         self._promised = NO_BALLOT
         """An upper bound on the ballots that this node promised in earlier rings and that no row records.
 
@@ -223,6 +225,7 @@ class Streaming:
         self._durable.clear()
         self._received.clear()
         self._sent.clear()
+        self._order = None
         self._filling.clear()
         self._batches.on_epoch()
         if self._view.membership.is_joint:
@@ -258,9 +261,14 @@ class Streaming:
             return
         self._promised = self._registers.promised()
         self._batches.is_flushed = True
-        order = StreamOrder(self._view)
+        order = self._order = StreamOrder(self._view)
         for index in list(order.ready):
             self._add_streams(order, index)
+
+    def unsent(self, receivers: int) -> int:
+        """Return how many streams of a partition to the nodes in the bitmask `receivers` have not finished."""
+        order = self._order or StreamOrder(self._view)
+        return sum(count for index, count in order.unsent.items() if receivers >> index & 1)
 
     def _add_streams(self, order: StreamOrder, index: int) -> None:
         for _ in range(min(len(order.ready[index]), STREAMS_PER_NODE - order.streams[index])):
@@ -287,6 +295,7 @@ class Streaming:
             if outcome is _Outcome.DONE:
                 retry_s = _FIRST_RETRY_S
                 self._sent[partition] = self._sent.get(partition, 0) | 1 << index
+                order.unsent[index] -= 1
                 self._release(order, partition, index)
             elif outcome is _Outcome.BUSY:
                 partitions.insert(2 * STREAMS_PER_NODE, partition)
@@ -435,6 +444,9 @@ class Streaming:
         if not self._acceptor.takes(link, number, message.epoch, frees_space=True):
             return
         if not self._batches.holds(digest):
+            if rest_s := self._budget.rest_s():
+                self._rpcs.pause(partial(self._check_again, link, message), rest_s)
+                return
             began_s = self._clock.monotonic_s()
             if link.index < 0 or not self._may_fill(partition, link.index, began_s):
                 mark("partition-has-another-sender")
@@ -446,6 +458,10 @@ class Streaming:
                 digest = b"".join(batch.fingerprints.values())
             self._budget.rest_after(began_s)
         self._responder.reply(link, m.Digest(number, digest), len(digest), 0)
+
+    def _check_again(self, link: Link, message: m.CheckRows) -> None:
+        if link.is_open and not self._rpcs.is_stopped:
+            self.on_check(link, message)
 
     def is_filling(self, key: bytes) -> bool:
         """Return whether this node is still receiving its first copy of the partition of a row key."""
@@ -606,9 +622,9 @@ class Streaming:
             self._engine.put_meta(_LEFT, self._ring_number, sync=False, callback=None)
 
     def _pause(self) -> Steps:
-        """Pause between two batches of row removals, until the repair budget allows more and the disk has caught up."""
+        """Pause between two batches of row removals, until the repair budget allows more and the log has room."""
         yield from sleep(0.0)
-        while wait_s := self._budget.rest_s() or (_PAUSE_S if self._engine.groups.backlog_bytes > _BYTES else 0.0):
+        while wait_s := self._budget.rest_s() or (0.0 if self._engine.groups.has_spare_room else _PAUSE_S):
             yield from sleep(wait_s)
 
     def _hand_over(self, rpc: Rpc, number: int, start: bytes, batch: Batch) -> Steps:

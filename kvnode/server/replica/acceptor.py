@@ -659,15 +659,34 @@ class Acceptor:
     def takes_entries(self, link: Link, number: int, epoch: int, keys: list[bytes], entries: list[bytes]) -> bool:
         """Return whether a request with the eventual writes `entries` can be served now. If not, send a rejection.
 
-        The request is rejected if `epoch` is not this node's membership epoch, or if the disk is full or too slow. As
-        an exception, a full disk accepts a request that only deletes, if this node stores at least one of its keys.
+        The request is rejected if `epoch` is another ring's, or if the disk is full or too slow. As an exception, a
+        full disk accepts a request that only deletes, if this node stores at least one of its keys.
         """
+        if epoch != self._view.epoch and self._crosses_end_of_change(number, epoch, keys):
+            mark("entry-crosses-end-of-change")
+            epoch = self._view.epoch
         frees_space = (
             self.disk.is_write_stalled
             and all(body_is_absent(entry, ENTRY_BODY_AT) for entry in entries)
             and any(self._may_delete(key, b"") for key in keys)
         )
         return self.takes(link, number, epoch, frees_space=frees_space)
+
+    def _crosses_end_of_change(self, number: int, epoch: int, keys: list[bytes]) -> bool:
+        """Return whether this replica stores eventual writes although only it or their sender has ended a change (R40).
+
+        As a hint, a write would arrive so late that another client's strong write could hide it. A node that is still
+        in the joint ring only takes writes that need no reply: its vote would let a write with W = N succeed while it
+        confirms the joint ring to a leaving replica (R41).
+        """
+        view = self._view
+        if view.membership.is_joint:
+            is_adjacent = epoch == view.epoch + 1 and number == 0
+        else:
+            is_adjacent = view.ends_change and epoch == view.epoch - 1
+        if not (is_adjacent and view.is_active):
+            return False
+        return all(view.is_row_key(key) and view.of_key(key).members & view.local_bit != 0 for key in keys)
 
     def takes_records(self, link: Link, number: int, epoch: int, records: list[list[bytes]]) -> bool:
         """Return whether a batch of anti-entropy or streaming can be stored now. If not, send a rejection (R187)."""

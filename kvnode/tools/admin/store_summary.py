@@ -97,13 +97,13 @@ def quorum_warnings(stores: Mapping[str, Fields]) -> list[str]:
 
 
 def ring_change_warning(stores: Iterable[tuple[str, Fields]]) -> str:
-    """Return one line about the stores whose W + R > N does not hold during a membership change (R41), or ""."""
+    """Return one line about the stores whose W + R > N may not survive a failure during a change (R41), or ""."""
     names = sorted({name for name, fields in stores if _overlaps_without_majorities(fields)})
     if not names:
         return ""
     return (
-        f"{_name_stores(names)}: until every node has finished this change, a read can miss a write although"
-        ' W + R > N; to prevent that, use the level "quorum", or make both W and R majorities of at least 2'
+        f"{_name_stores(names)}: if a node is down, cut off or slow during this change, a read can miss a write"
+        ' although W + R > N; to prevent that, use the level "quorum", or make both W and R majorities of at least 2'
     )
 
 

@@ -116,8 +116,40 @@ def overlaps(store_type: StoreType) -> Iterator[Script]:
             yield Script(start, (first, second_call(read, "n2", by="reader-n2")))
 
 
+_CHANGES: Final = (
+    (Start("value", n=1, apart=True), Step("leave", "n2", by="reader-n3"), "n2", ("n1", "n3")),
+    (Start("value", nodes=4, apart=True), Step("leave", "n4", by="reader-n2"), "n4", _NODES),
+    (Start("value", spares=1), Step("join", "n4", by="reader-n1"), "n3", ("n4", "n1", "n2")),
+)
+"""Changes that take the key "a" away from a node, each with that node and the others."""
+
+
+def changes(store_type: StoreType) -> Iterator[Script]:
+    """A write, a pause and another call, across each step of a membership change on a healthy cluster (R41).
+
+    The leaving replica's messages are late, or it learns late of the next ring. No delay is long enough for an excuse.
+    """
+    writes = [form for form in basic_writes(store_type) if form.level is None and "w" in CALLS[form.name].fields]
+    writes = [form for form in writes if len(form.keys) == 1 and form.expect is None]
+    for (start, change, leaving, others), write, ms in product(_CHANGES, writes, range(-30, 300, 30)):
+        start = replace(start, type=store_type, ttl=1000)
+        before = replace(change, us=1000 * max(ms, 0))
+        late = tuple(f"{leaving}>{node}" + (":Entry" if ms >= 0 else "") for node in others)
+        first = first_call(write, leaving, by=f"zone-{leaving}", hold=late, us=150_000 if ms >= 0 else 1000)
+        steps = (before, first) if ms >= 0 else (first, replace(change, us=150_000))
+        strong = Step("update" if store_type == "siblings" else "add", "a", level="strong")
+        for by in (first.by, f"only-{others[-1]}"):
+            yield Script(start, (*steps, second_call(strong, leaving, by=by, ms=30)))
+        yield Script(start, (*steps, Step("get", "a", by=f"reader-{others[-1]}", r=start.n, ms=30)))
+        unaware = Step("wait", hold=tuple(f"{node}>{leaving}:Ring" for node in others), us=150_000)
+        calls = (Step("get", "a", r=1), None), (Step("scan", "a", r=1), None), (write, "strong")
+        for call, level in calls if ms > 0 else ():
+            to_all = first_call(write, others[-1], w=start.n, level=level, ms=10)
+            yield Script(start, (before, unaware, to_all, second_call(call, leaving, ms=20)))
+
+
 FAMILIES: Final[dict[str, Callable[[StoreType], Iterator[Script]]]] = {
-    family.__name__: family for family in (arguments, sessions, bursts, contention, rivals, overlaps)
+    family.__name__: family for family in (arguments, sessions, bursts, contention, rivals, overlaps, changes)
 }
 NAMES: Final = (interruptions.__name__, *FAMILIES)
 

@@ -68,6 +68,9 @@ class Holds:
         self.reached: list[str] = []
         """The points that the current step has held."""
         self.on_message: Callable[[str, m.Message], None] | None = None
+        self._since_s: dict[str, float] = {}
+        """When each link or disk that is stopped now began to hold something back."""
+        self._longest_s = 0.0
         self._frames: dict[Flow, tuple[str, list[bytes]]] = {}
         self._step, self._began_ms = Step("wait"), 0.0
         self._chooser: Chooser | None = None
@@ -84,9 +87,19 @@ class Holds:
         for link in delayed:
             self._resume(link)
 
+    @property
+    def longest_s(self) -> float:
+        """The longest time for which a link or disk has been stopped so far."""
+        return max([self._longest_s, *(self._world.loop.now_s - since_s for since_s in self._since_s.values())])
+
+    def _end_stop(self, place: str) -> None:
+        self._longest_s = self.longest_s
+        self._since_s.pop(place, None)
+
     def release(self, name: str) -> None:
         """End a fault, if it is active."""
         if name in self.active:
+            self._end_stop(name)
             self.active.pop(name)()
 
     def reset(self, link: str) -> None:
@@ -101,6 +114,7 @@ class Holds:
         return [flow for flow, (name, _) in self._frames.items() if name == link]
 
     def _resume(self, link: str) -> None:
+        self._end_stop(link)
         for flow in self._flows(link):
             for data in self._frames.pop(flow)[1]:
                 self._on_frame(flow, data)
@@ -125,6 +139,7 @@ class Holds:
             link = f"{wire.source}{'>' if getattr(flow.sender._protocol, 'is_dialled', True) else '~'}{wire.target}"
             if link in step.delay or self._is_held(link, _kind(messages[0])):
                 self._frames[flow] = (link, [data])
+                self._since_s.setdefault(link, self._world.loop.now_s)
                 if link not in step.delay:
                     self.active[link] = partial(self._resume, link)
                 return
@@ -145,6 +160,7 @@ class Holds:
             and self._is_held(name, "sync")
         ):
             disk.is_stalled = True
+            self._since_s.setdefault(name, self._world.loop.now_s)
             self.active[name] = partial(setattr, disk, "is_stalled", False)
         _write(disk, group)
 

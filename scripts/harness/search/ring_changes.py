@@ -1,19 +1,23 @@
-"""The limit of W + R > N during a membership change, and its end (R41).
+"""The limit of W + R > N when a membership change meets a failure, and the end of that limit (R41).
 
-With N = 3, n3 alone acknowledges a write, and n4 then takes its place. A read with R = 3 may miss the write until every
-node has finished the change, and must find it from then on. Likewise, n3 may answer a read with R = 1 from its old copy
-until it learns of the new ring. The same holds with N = 1.
+With N = 3, n3 is cut off and alone acknowledges a write, and n4 then takes its place. A read with R = 3 may miss the
+write until every node has finished the change, and must find it from then on. Likewise, n3 may answer a read with R = 1
+from its old copy until it learns of the new ring. A scenario without a failure gets no such excuse.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Final
 
 from kvnode.testing.checker.operation import Operation
 from kvnode.testing.simulation.world import SimHost
 from scripts.harness.search.calls import Call
 from scripts.harness.search.cluster import Cluster
+
+HEALTHY_DELAY_S: Final = 0.2
+"""A link or disk that stops for longer counts as a failure."""
 
 
 class RingChanges:

@@ -31,7 +31,7 @@ from scripts.harness.search.cluster import GRACE_S, PLAIN_CLIENT, Cluster
 from scripts.harness.search.crdt_rules import CrdtCheck
 from scripts.harness.search.holds import Chooser, Holds
 from scripts.harness.search.one_order import as_one_order
-from scripts.harness.search.ring_changes import RingChanges
+from scripts.harness.search.ring_changes import HEALTHY_DELAY_S, RingChanges
 from scripts.harness.search.script import Start, Step
 from scripts.harness.search.values import recorded, value_of
 from scripts.harness.search.version_order import check_version_order
@@ -50,6 +50,8 @@ _AFTER_CALL_S: Final = 0.001
 """The pause after a call. The slower replicas receive its requests meanwhile, but not its commit notification."""
 _START: Final = ExtraRule("start", "Every call follows the start state.", lambda a, b: a.client == "start")
 _FENCING: Final = ExtraRule("fencing", "The holders of a lock write in turn.", lambda a, b: a.req == b.req == FENCED)
+_ROUTINE: Final = ("wait", "retry", "release", "repair", "join", "leave", "abort", "resize")
+"""The events that are no faults."""
 
 
 def _overlaps(start: Start, a: Operation, b: Operation) -> bool:
@@ -107,6 +109,12 @@ class Scenario:
         """Whether the steps so far have had no fault, hold or delay."""
         return all(step.name in (*CALLS, "wait", "retry") and not (held or step.delay) for step, held in self._played)
 
+    @property
+    def _has_failure(self) -> bool:
+        """Whether a node has had a fault, or a link or disk has stopped for longer than a healthy one may."""
+        has_fault = any(step.name not in (*CALLS, *_ROUTINE) for step, _ in self._played)
+        return has_fault or self.holds.longest_s > HEALTHY_DELAY_S
+
     def results(self) -> dict[int, str]:
         """Describe the outcome of each call, by the index of its step."""
         operations = self._recorder.operations
@@ -118,7 +126,8 @@ class Scenario:
     def history(self) -> list[Operation]:
         """Return the operations. A transaction counts as committed on all keys once a call has seen its value."""
         operations = self._recorder.operations
-        self._changes.excuse(operations)
+        if self._has_failure:
+            self._changes.excuse(operations)
         for call in self._calls.values():
             for at in call.indexes:
                 # Without a fault, every call learns the outcome of an intent in time (R56).

@@ -10,8 +10,9 @@ acknowledgements count for all of them, and each client still gets its own versi
 
 A write of more than `BATCH_BYTES_MAX` bytes travels alone, so that small ones never queue as a large message (R103).
 
-With W = 1, only the local replica replies. While a sync of the local disk is taking too long, another replica's
-acknowledgement counts in its place (see `core.write_quorum`), and `unsynced` forwards the reads of those keys.
+With W = 1, only the local replica replies, unless a membership change takes the key away from it (R41). While a sync of
+the local disk is taking too long, another replica's acknowledgement counts in its place (see `core.write_quorum`), and
+`unsynced` forwards the reads of those keys.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class Awaiting(Enum):
     LOCAL_DISK = auto()
     """W is 1, so the other replicas can save their replies."""
     REPLICAS = auto()
-    """W is above 1, or the local replica cannot store the batch."""
+    """W is above 1, or the local replica is leaving or cannot store the batch."""
     STAND_INS = auto()
     """The local disk is slow, so the other replicas also store hints, and may count in its place."""
 
@@ -99,8 +100,9 @@ class Batch:
         self.deadline_s = first.deadline_s
         """The earliest deadline among the writes."""
         self.size_bytes = len(first.key) + len(first.entry)
-        self.acks = WriteAcks(first.placement.voters, first.w, local, may_be_kept)
-        self.awaiting = Awaiting.REPLICAS if first.w > 1 else Awaiting.LOCAL_DISK
+        voters = first.placement.voters
+        self.acks = WriteAcks(voters, first.w, local, may_be_kept)
+        self.awaiting = Awaiting.REPLICAS if first.w > 1 or voters.is_leaving(local) else Awaiting.LOCAL_DISK
         self.ring_changed = False
         """Whether a replica has failed to acknowledge because the ring is changing."""
         self.rejection_code = ""

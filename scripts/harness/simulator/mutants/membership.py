@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 from kvclient.wire import codes
@@ -12,11 +13,13 @@ from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, Entry
 from kvnode.core.model.version import version_is_absent
 from kvnode.core.paxos.proposer import Round
 from kvnode.core.quorum import Quorums, Tally, Voters
+from kvnode.core.write_quorum import WriteAcks
 from kvnode.server import messages as m
 from kvnode.server.cluster.epochs import Epochs
 from kvnode.server.cluster.identity import Identities
+from kvnode.server.cluster.rpc import sleep
 from kvnode.server.cluster.view import View, ring_key
-from kvnode.server.coordinator import ring_change
+from kvnode.server.coordinator import ring_change, ring_check
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.ring_change import is_current
 from kvnode.server.coordinator.scan import Scans
@@ -67,6 +70,38 @@ def joint_quorum_ignores_new_replicas(patch: Patcher) -> None:
     tally = Voters._tally
     patch.setattr(Voters, "_tally", lambda voters, need, joining_need: Tally(voters.members, need))
     assert tally is not Voters._tally
+
+
+def leaving_replica_acknowledges_alone(patch: Patcher) -> None:
+    suffice = WriteAcks._suffice
+
+    def mutated(acks: WriteAcks, replicas: int) -> bool:
+        return bool(acks._w == 1 and replicas & acks._local & acks._voters.members) or suffice(acks, replicas)
+
+    patch.setattr(WriteAcks, "_suffice", mutated)
+
+
+def leaving_replica_skips_ring_check(patch: Patcher) -> None:
+    patch.setattr(ring_check, "is_due", lambda view, placement: False)
+
+
+def change_does_not_wait_for_streams(patch: Patcher) -> None:
+    patch.setattr(Reconfiguration, "_awaits_streams", lambda change, reports: False)
+
+
+def change_waits_for_stalled_streams(patch: Patcher) -> None:
+    patch.setattr("kvnode.server.rebalance.reconfiguration._STALLED_S", math.inf)
+
+
+def end_of_change_rejects_eventual_writes(patch: Patcher) -> None:
+    patch.setattr(Acceptor, "_crosses_end_of_change", lambda acceptor, number, epoch, keys: False)
+
+
+def joint_replica_votes_in_next_ring(patch: Patcher) -> None:
+    crosses = Acceptor._crosses_end_of_change
+    patch.setattr(
+        Acceptor, "_crosses_end_of_change", lambda acceptor, _, epoch, keys: crosses(acceptor, 0, epoch, keys)
+    )
 
 
 def joint_read_queries_old_replicas_only(patch: Patcher) -> None:
@@ -388,6 +423,10 @@ def cleanup_ignores_epoch_change(patch: Patcher) -> None:
     patch.setattr(
         Streaming, "_remove_unowned", lambda streaming, rpc, number: leave(streaming, rpc, _AnyNumber(number))
     )
+
+
+def removal_of_rows_never_pauses(patch: Patcher) -> None:
+    patch.setattr(Streaming, "_pause", lambda streaming: sleep(0.0))
 
 
 def restart_skips_cleanup(patch: Patcher) -> None:
