@@ -30,6 +30,9 @@ class CompactionReply(CompactionStatus):
     bytes: int
     live_bytes: int | None
     """None until the node has counted its keys."""
+    leftover: NotRequired[str]
+    """Why the latest requested compaction may have left deleted values, or "". Release 0.12 always leaves some."""
+    engine: NotRequired[str]
 
 
 class UsageReply(TypedDict):

@@ -480,6 +480,18 @@ def check_txn_state(encoded: bytes) -> None:
     validate_txn_state(encoded, ENTRY_BYTES)
 
 
+def sums_before(encoded: bytes, time_ms: int) -> list[bytes]:
+    """Return the encoded outcomes of the adds that were issued before `time_ms`. Each holds a former value (R72)."""
+    if has_txn_state(encoded):
+        encoded = split_txn_state(encoded)[0]
+    outcomes: list[bytes] = []
+    for at in range(0, len(encoded), ENTRY_BYTES):
+        outcome = encoded[at + ENTRY_BYTES - VERSION_BYTES : at + ENTRY_BYTES]
+        if encoded[at + _RESULT_AT] == ADDED and read_u64(outcome, _ISSUED_AT) < time_ms:
+            outcomes.append(outcome)
+    return outcomes
+
+
 def decode_txn_state(encoded: bytes) -> TxnState:
     """Return the intent and commit records stored in an encoded deduplication table."""
     if not has_txn_state(encoded):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any, cast
 
 from kvclient.wire.admin_replies import CompactionReply
+from kvclient.wire.client_messages import COMPACT_ROWS
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Config
 from kvnode.server import messages as m
@@ -31,6 +32,7 @@ from kvnode.server.repair.anti_entropy.initiator import AntiEntropy
 from kvnode.server.repair.anti_entropy.responder import Responder
 from kvnode.server.repair.anti_entropy.trees import Trees
 from kvnode.server.repair.compaction import Compaction
+from kvnode.server.repair.dead_values import DeadValues
 from kvnode.server.repair.proposal_resolver import Resolver
 from kvnode.server.repair.purge import Purge
 from kvnode.server.repair.row_walker import RowWalker
@@ -91,7 +93,8 @@ class BackgroundTasks:
         self.txn_recovery = TxnRecovery(rpcs.peers, registers, transactions, runtime.clock, identities.own.node_id)
         registers.listeners.append(self.trees.on_change)
         registers.special_listeners += [self.purge.on_change, self.txn_recovery.on_change, self.walker.on_change]
-        self.compaction = Compaction(rpcs, engine, self.trees, clock)
+        self._dead_values = DeadValues(view, engine, registers, strong, self.purge.index, budget, clock)
+        self.compaction = Compaction(rpcs, engine, self.trees, self._dead_values, clock)
         for listener in (self.resolver, self.purge, tombstones, self.txn_recovery):
             self.walker.listen(listener)
 
@@ -132,12 +135,14 @@ class BackgroundTasks:
 
     def _compact(self, request: Request, message: m.CompactionRequest) -> None:
         if message.begin:
-            self.compaction.request()
+            self.compaction.request(only_rows=message.begin == COMPACT_ROWS)
         usage = self.trees.usage()
         reply: CompactionReply = {
             **self.compaction.stats(),
             "bytes": self._engine.stored_bytes(),
             "live_bytes": None if usage is None else usage.live_bytes,
+            "leftover": self.compaction.leftover,
+            "engine": self._engine.name,
         }
         request.reply(m.Result(request.number, reply))
 
@@ -160,6 +165,7 @@ class BackgroundTasks:
         self._budget.tick(now_s)
         self.trees.tick()
         self.anti_entropy.tick(now_s)
+        self._dead_values.is_serving = is_serving
         self.compaction.tick(now_s)
         if is_serving:
             self.resolver.tick(now_s)

@@ -6,9 +6,11 @@ content is garbage. A run therefore writes at most twice as much as it frees. On
 starts a run.
 
 A run makes passes over all partitions, in steps of bounded size. Several passes are needed only for RocksDB's blob
-files, because each pass rewrites only the oldest quarter of them. If there are fewer than four blob files, they are
-rewritten only in a run that an operator has requested. After each step, an automatic run pauses as long as the step
-took.
+files, because each pass rewrites only the oldest quarter of them. After each step, an automatic run pauses as long as
+the step took.
+
+A run that an operator has requested must leave no trace of a deleted or expired value. It first removes such values
+from the live rows (`dead_values`), rewrites every blob file if any has garbage, and lets the engine erase the rest.
 """
 
 from __future__ import annotations
@@ -20,8 +22,9 @@ from typing import Final
 from kvclient.wire.status import CompactionStatus
 from kvnode.core.garbage import GarbageEstimate
 from kvnode.core.model.row_key import partition_prefix
-from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, sleep
+from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.repair.anti_entropy.trees import Trees
+from kvnode.server.repair.dead_values import NO_ROOM, DeadValues
 from kvnode.server.runtime import Clock
 from kvnode.server.storage.engine import Engine
 
@@ -37,6 +40,7 @@ The pause normally lasts at least `_REST_S`. There are two exceptions:
   this because a busy cache can replace all its values in seconds.
 """
 _PASSES_MAX: Final = 8
+_ERASING_PASSES_MAX: Final = 32
 _DEAD_BLOB_PART: Final = 0.1
 _AFTER_ALL_KEYS: Final = b"\xff" * 4
 
@@ -46,10 +50,11 @@ _log: Final = logging.getLogger("kvnode.repair.compaction")
 class Compaction:
     """Runs the compactions that free disk space, automatically and on request."""
 
-    def __init__(self, rpcs: RpcTable, engine: Engine, trees: Trees, clock: Clock) -> None:
+    def __init__(self, rpcs: RpcTable, engine: Engine, trees: Trees, dead_values: DeadValues, clock: Clock) -> None:
         self._rpcs = rpcs
         self._engine = engine
         self._trees = trees
+        self._dead_values = dead_values
         self._clock = clock
         self._garbage = GarbageEstimate()
         self._check_s = self._ended_s = -inf
@@ -57,17 +62,22 @@ class Compaction:
         self._is_running = False
         self._is_requested = False
         """Whether an operator has requested a compaction that has not started yet."""
+        self._needs_files = False
+        """Whether that request is also for the files, and not only for the rows."""
+        self.leftover = "it has restarted meanwhile; run the command again"
+        """Why the latest requested run may have left dead values, or ""."""
         self._is_hurried = False
         self._done = 0.0
         self._runs = self._freed_bytes = 0
         self._error = ""
 
-    def request(self) -> None:
-        """Request a compaction that runs at full speed, without pauses.
+    def request(self, *, only_rows: bool) -> None:
+        """Request a compaction that runs at full speed, without pauses. With `only_rows`, skip the files.
 
         If a compaction is already running, a second one follows it, so that the latest deletes are covered too.
         """
         self._is_requested = self._is_hurried = True
+        self._needs_files |= not only_rows
         self._check_s = -inf
         self._error = ""
 
@@ -88,10 +98,11 @@ class Compaction:
         self._check_s = now_s + _CHECK_S
         if self._is_requested or self._is_worthwhile(now_s):
             self._is_running = True
-            self._is_hurried = self._is_requested
-            self._is_requested = False
             rpc = self._rpcs.begin()
-            rpc.run(self._run(rpc))
+            steps = self._run(rpc, is_requested=self._is_requested, needs_files=self._needs_files)
+            self._is_hurried = self._is_requested
+            self._is_requested = self._needs_files = False
+            rpc.run(steps)
 
     def _is_worthwhile(self, now_s: float) -> bool:
         rows_bytes = self._engine.footprint().rows_bytes
@@ -116,40 +127,75 @@ class Compaction:
             self._garbage.observe(usage.live_bytes, usage.keys + usage.tombstones)
         return usage is not None
 
-    def _run(self, rpc: Rpc) -> Steps:
+    def _run(self, rpc: Rpc, *, is_requested: bool, needs_files: bool) -> Steps:
+        self._done = 0.0
+        self._worked_s = 0.0
+        try:
+            if not is_requested:
+                yield from self._rewrite_files(rpc, erases=False)
+                return
+            self.leftover = "it has met an internal error; see its log"
+            in_rows = yield from self._dead_values.remove(rpc)
+            in_files = (yield from self._rewrite_files(rpc, erases=True)) if needs_files else ""
+            self.leftover = in_rows or in_files
+        finally:
+            self._is_running = False
+            self._ended_s = self._clock.monotonic_s()
+
+    def _rewrite_files(self, rpc: Rpc, *, erases: bool) -> Waiting[str]:
+        """Compact all files. Return "", or why that was impossible, or why a run that `erases` has left traces."""
         engine = self._engine
         finished: Inbox[None] = Inbox(rpc)
         was_known = self._observe()
         self._garbage.on_started()
-        self._done = 0.0
-        self._worked_s = 0.0
-        error = ""
-        try:
-            engine.checkpoint(lambda: finished.put(None))
-            yield from finished.get()
-            all_blobs = False
-            for _ in range(_PASSES_MAX):
-                if error := self._lacks_room():
-                    break
-                yield from self._pass(finished, all_blobs)
-                footprint = engine.footprint()
-                if footprint.dead_blob_bytes <= _DEAD_BLOB_PART * footprint.rows_bytes:
-                    break
-                all_blobs = not footprint.has_old_blobs
-                if all_blobs and not self._is_hurried:
-                    break
-            if not error:
-                self._runs += 1
-                if was_known and self._observe():
-                    self._garbage.on_compacted(engine.footprint().rows_bytes)
-            else:
-                self._garbage.on_abandoned()
-                if not self._error:
-                    _log.warning("%s", error)
-            self._error = error
-        finally:
-            self._is_running = False
-            self._ended_s = self._clock.monotonic_s()
+        engine.checkpoint(lambda: finished.put(None))
+        yield from finished.get()
+        leftover = ""
+        error = yield from self._pass(finished, all_blobs=False)
+        if erases and not error:
+            leftover = yield from self._erase(rpc, finished)
+        elif not error:
+            error = yield from self._free_blobs(finished)
+        if not error:
+            self._runs += 1
+            if was_known and self._observe():
+                self._garbage.on_compacted(engine.footprint().rows_bytes)
+        else:
+            self._garbage.on_abandoned()
+            if not self._error:
+                _log.warning("%s", error)
+        self._error = error
+        return error or leftover
+
+    def _free_blobs(self, finished: Inbox[None]) -> Waiting[str]:
+        """Make further passes while the blob files have much garbage. Return an error message, or ""."""
+        for _ in range(_PASSES_MAX - 1):
+            footprint = self._engine.footprint()
+            if footprint.dead_blob_bytes <= _DEAD_BLOB_PART * footprint.rows_bytes or not footprint.has_old_blobs:
+                break
+            if error := (yield from self._pass(finished, all_blobs=False)):
+                return error
+        return ""
+
+    def _erase(self, rpc: Rpc, finished: Inbox[None]) -> Waiting[str]:
+        """Remove what the first pass has left of old rows. Return "", or the reason why some of it remains."""
+        engine = self._engine
+        erased: Inbox[str] = Inbox(rpc)
+        # No row refers to a dead value any more, so a blob file that is written from now on has none.
+        first_clean = engine.footprint().blob_numbers.stop
+        for _ in range(_ERASING_PASSES_MAX):
+            if not engine.has_reserve:
+                return NO_ROOM
+            # This also waits until replaced files are deleted, so the measurement after it counts only the live ones.
+            engine.erase(erased.put)
+            if leftover := (yield from erased.get()):
+                return leftover
+            footprint = engine.footprint()
+            if not footprint.dead_blob_bytes or footprint.blob_numbers.start >= first_clean:
+                return ""
+            if error := (yield from self._pass(finished, all_blobs=not footprint.has_old_blobs)):
+                return error
+        return "some of its blob files were not rewritten; run the command again"
 
     def _lacks_room(self) -> str:
         """Return an error message if the disk has too little free space for a compaction, and otherwise "".
@@ -165,7 +211,10 @@ class Compaction:
             " remove other files from the disk, or enlarge it"
         )
 
-    def _pass(self, finished: Inbox[None], all_blobs: bool) -> Steps:
+    def _pass(self, finished: Inbox[None], *, all_blobs: bool) -> Waiting[str]:
+        """Compact all keys once. Return an error message, or ""."""
+        if error := self._lacks_room():
+            return error
         engine = self._engine
         partitions = self._rpcs.peers.view.partitions
         steps = min(partitions, engine.footprint().steps)
@@ -181,3 +230,4 @@ class Compaction:
             self._done = (step + 1) / steps
             if not self._is_hurried and engine.writable:
                 yield from sleep(took_s)
+        return ""

@@ -15,6 +15,7 @@ import contextlib
 import logging
 import secrets
 from collections.abc import Callable, Generator
+from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
 from weakref import WeakSet
@@ -195,6 +196,27 @@ class DiskEngine:
 
     def compact(self, start: bytes, end: bytes, callback: Callback, *, all_blobs: bool = False) -> None:
         """Compact the keys from `start` to `end` on a thread, then call `callback`."""
+        self._rewrite(partial(self._database.compact, start, end, all_blobs), callback)
+
+    def erase(self, callback: Callable[[str], None]) -> None:
+        """Empty both segments of the log, let the database erase its own traces, and pass its result to `callback`."""
+        log = self._rows.log
+        leftover = "its storage engine has failed; see its log"
+
+        def erase_database(is_cancelled: Callable[[], bool]) -> None:
+            nonlocal leftover
+            leftover = self._database.erase(is_cancelled)
+
+        def on_log_erased() -> None:
+            log.is_erasing = False
+            self._rewrite(erase_database, lambda: callback(leftover))
+
+        # Each checkpoint switches to the other segment, whose rows are durable in the database by then.
+        log.is_erasing = True
+        self.checkpoint(partial(self.checkpoint, on_log_erased))
+
+    def _rewrite(self, work: Callable[[Callable[[], bool]], None], callback: Callback) -> None:
+        """Run `work` on a thread, then call `callback` unless it has met damage."""
 
         def finish() -> None:
             try:
@@ -209,7 +231,7 @@ class DiskEngine:
             with contextlib.suppress(RuntimeError):  # The loop is already closed.
                 self._loop.call_soon_threadsafe(finish)
 
-        self.space.compact(start, end, all_blobs, report)
+        self.space.compact(work, report)
 
     def _build_index(self) -> None:
         """Run one step of building the name index, and schedule the next. A full disk postpones it (R199)."""

@@ -40,6 +40,8 @@ class Footprint(NamedTuple):
 
     It rewrites the oldest quarter of them, rounded down, and so none if there are fewer than four.
     """
+    blob_numbers: range = range(0)
+    """The range that holds the numbers of all blob files. A later file has a greater number."""
     usable_bytes: int = 0
     """Free disk space, plus the space that a running compaction occupies temporarily."""
     reserve_bytes: int = 0
@@ -169,6 +171,12 @@ class Engine(Protocol):
 
         With `all_blobs`, all blob files (which hold large values) are rewritten instead of only the oldest. That option
         is allowed only while `Footprint.has_old_blobs` is false, and it pauses the event loop for a few file syncs.
+        """
+
+    def erase(self, callback: Callable[[str], None]) -> None:
+        """Remove the traces of old rows that a checkpoint and a compaction of all keys have left in the files (R95).
+
+        `callback` gets "", or the reason why some remain. Blob files are left to `compact`, which must not be running.
         """
 
     async def close(self) -> None:

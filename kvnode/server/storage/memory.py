@@ -191,6 +191,10 @@ class MemoryEngine:
         """Schedule `callback` immediately, because this engine has nothing to compact."""
         self._call_soon(callback)
 
+    def erase(self, callback: Callable[[str], None]) -> None:
+        """Schedule `callback` immediately, because this engine has no files."""
+        self._call_soon(lambda: callback(""))
+
     def crash(self, keep_unsynced: int = 0) -> MemoryDisk:
         """Stop the engine abruptly, and return the disk in the state that a power failure would leave.
 

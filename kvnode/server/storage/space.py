@@ -108,15 +108,15 @@ class SpaceMonitor:
         """Return the latest measurement of the engine's use of the disk."""
         return self._footprint
 
-    def compact(self, start: bytes, end: bytes, all_blobs: bool, on_done: Callable[[], None]) -> None:
-        """Rewrite the files that hold the keys from `start` to `end`, then call `on_done` on another thread.
+    def compact(self, work: Callable[[Callable[[], bool]], None], on_done: Callable[[], None]) -> None:
+        """Run `work`, which rewrites files, on another thread. Then measure the files, and call `on_done` there.
 
-        Only one compaction may be requested at a time.
+        `work` gets a function that tells whether the engine is closing. Only one compaction may be requested at a time.
         """
         with self._lock:
             if not self._is_closed.is_set():
                 self._compaction = threading.Thread(
-                    target=self._compact, args=(start, end, all_blobs, on_done), name="kvnode-compact", daemon=True
+                    target=self._compact, args=(work, on_done), name="kvnode-compact", daemon=True
                 )
                 self._compaction.start()
 
@@ -138,9 +138,9 @@ class SpaceMonitor:
 
     # -- Other threads
 
-    def _compact(self, start: bytes, end: bytes, all_blobs: bool, on_done: Callable[[], None]) -> None:
+    def _compact(self, work: Callable[[Callable[[], bool]], None], on_done: Callable[[], None]) -> None:
         try:
-            self._database.compact(start, end, all_blobs, self._is_closed.is_set)
+            work(self._is_closed.is_set)
             with contextlib.suppress(OSError):
                 self._measure()
         finally:

@@ -51,9 +51,9 @@ def repair(cluster: ClusterOptions, as_json: bool) -> None:
         with suppress(KvError):  # unreachable nodes are reported below
             replace(cluster, timeout=LIST_STORES_TIMEOUT_S).run(lambda kv: warn_if_unknown_store(kv, store))
     started = time.monotonic()
-    nodes = asyncio.run(_repair(found, store))
+    nodes = asyncio.run(repair_nodes(found, store))
     seconds = round(time.monotonic() - started, 1)
-    failed = [stats for stats in nodes if "error" in stats or stats["failed"]]
+    failed = [stats for stats in nodes if has_failed(stats)]
     if as_json:
         output.echo(output.as_json({"seconds": seconds, "nodes": nodes, "complete": not failed}))
     else:
@@ -83,9 +83,20 @@ def _summary(nodes: list[Stats], store: str, seconds: float, *, is_complete: boo
     return output.paragraphs([output.table(HEADERS, rows, may_transpose=True), *errors, f"{totals}; {seconds:g} s"])
 
 
-async def _repair(found: target.Target, store: str) -> list[Stats]:
+def has_failed(stats: Stats) -> bool:
+    """Return whether a node's result shows that it has not compared all of its replicas."""
+    return "error" in stats or bool(stats["failed"])
+
+
+async def repair_nodes(found: target.Target, store: str) -> list[Stats]:
     """Start a repair on every node, poll until all have finished, and return each node's result."""
-    nodes = await asyncio.gather(*(_poll(found, at, store, 1) for at in range(len(found.names))))
+    # A node ignores the request during an earlier repair, which may cover another store, or precede the latest writes.
+    await _follow(found, store, begin=0)
+    return await _follow(found, store, begin=1)
+
+
+async def _follow(found: target.Target, store: str, begin: int) -> list[Stats]:
+    nodes = await asyncio.gather(*(_poll(found, at, store, begin) for at in range(len(found.names))))
     failures = [0] * len(nodes)
     with output.progress("repair", None) as advance:
         while any(stats.get("running") for stats in nodes):

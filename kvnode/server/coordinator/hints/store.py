@@ -30,6 +30,11 @@ def keeps_entries(engine: RowReader, store: str) -> bool:
     return any(len(row) > _TIME_BYTES and name.split("/", 3)[3].startswith(f"{store}\0") for name, row in rows)
 
 
+def holds_write_from_before(row: bytes, time_ms: int) -> bool:
+    """Return whether a stored hint contains a w="any" write, and was created before `time_ms`."""
+    return len(row) > _TIME_BYTES and int.from_bytes(row[:_TIME_BYTES], "big") < time_ms
+
+
 def parse_hint(name: str, row: bytes) -> tuple[str, bytes, Entry]:
     """Parse a stored hint into its target node's name, the key, and the eventual write that it holds, if any."""
     node, _, rest = name[len(PREFIX) :].partition("/")

@@ -42,6 +42,8 @@ class LogWriter:
         self.segment_bytes = segment_bytes
         self.used_bytes = 0
         """The offset of the next record in the current segment."""
+        self.is_erasing = False
+        """Whether a segment is emptied before it is reused. Otherwise its end keeps the rows of earlier records."""
         self._folder = folder
         self._cycle, self._salt, self._sequence = start
         self._synced = 0
@@ -104,7 +106,10 @@ class LogWriter:
         self.sync()
         self._segment, self._spare = self._spare, self._segment
         self.used_bytes = 0
-        if self._segment.size > (usual_bytes := aligned(self.segment_bytes, _GROWTH_BYTES) + _GROWTH_BYTES):
+        if self.is_erasing:
+            self._segment.truncate(0)
+            self._segment.sync()
+        elif self._segment.size > (usual_bytes := aligned(self.segment_bytes, _GROWTH_BYTES) + _GROWTH_BYTES):
             self._segment.truncate(usual_bytes)
 
     def write_witness(self) -> None:

@@ -26,8 +26,9 @@ from rocksdict import Rdict, RdictIter, ReadOptions, WriteBatch, WriteOptions
 from kvnode.config import Limits
 from kvnode.server.storage import name_codec, row_codec
 from kvnode.server.storage.database import SKIPPED_KEYS_MAX, DiskUse
+from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.log.pending_rows import Item
-from kvnode.server.storage.rocksdb import space
+from kvnode.server.storage.rocksdb import erasure, space
 from kvnode.server.storage.rocksdb.errors import storage_error
 from kvnode.server.storage.rocksdb.options import database_options
 from kvnode.server.storage.rocksdb.views import views_of
@@ -203,6 +204,17 @@ class RocksDatabase:
     def compact(self, start: bytes, end: bytes, all_blobs: bool, is_cancelled: Callable[[], bool]) -> None:
         """Rewrite the files that hold the keys from `start` to `end`. RocksDB cannot cancel that."""
         space.compact(self.rdict, start, end, all_blobs)
+
+    def erase(self, is_cancelled: Callable[[], bool]) -> str:
+        """Replace the manifest, and wait until the files that compactions have replaced are deleted."""
+        try:
+            return erasure.erase(self.rdict, self._path, self._remove_durably, is_cancelled)
+        except (OSError, StorageError) as error:
+            return str(error)
+
+    def _remove_durably(self, key: bytes) -> None:
+        self.write([(key, None)], has_index=False)  # If writes are stalled, the flush waits, and the caller repeats.
+        self.flush()
 
     def close(self) -> None:
         """Close the database. No other thread may be using it."""

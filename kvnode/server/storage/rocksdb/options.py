@@ -22,6 +22,8 @@ MiB values that were each written twelve times, 256 seeks take 0.3 s with blob f
 """
 BLOB_AGE_CUTOFF = 0.25
 """The fraction of the blob files that count as old. A compaction moves live values from old blob files to new ones."""
+MANIFEST_BYTES_MAX = 1 << 20
+"""The size beyond which RocksDB starts a new manifest. `erasure` has to exceed it, and the default is 1 GiB."""
 _BLOOM_BITS = 10
 """Bloom filter bits per key: about 1% false positives for 1.25 bytes per key."""
 _MEMTABLE_BLOOM_RATIO = 0.02
@@ -55,6 +57,7 @@ def database_options(limits: Limits, path: Path = Path()) -> Options:
     options.set_enable_blob_gc(True)
     options.set_blob_gc_age_cutoff(BLOB_AGE_CUTOFF)
     options.set_compression_type(DBCompressionType.lz4())
+    options.set_max_manifest_file_size(MANIFEST_BYTES_MAX)
     options.set_keep_log_file_num(4)
     options.set_max_log_file_size(1 << 20)
     options.set_stats_dump_period_sec(0)

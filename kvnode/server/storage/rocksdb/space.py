@@ -1,13 +1,14 @@
 """Measures RocksDB's files, and runs its manual compactions (R68, R95).
 
 rocksdict releases the GIL in `compact_range`, which therefore runs on a thread without stalling the event loop. Two of
-its calls keep the GIL, and are avoided: `live_files`, whose cost grows with the database, is not used here, and
-`set_options`, which syncs files, is used only at an operator's request.
+its calls keep the GIL, and are avoided: `live_files`, whose cost grows with the database, and `set_options`,
+which syncs files, are used only at an operator's request.
 """
 
 from __future__ import annotations
 
 import contextlib
+import re
 from collections import Counter
 from pathlib import Path
 from typing import Final
@@ -19,6 +20,7 @@ from kvnode.server.storage.engine import Footprint
 from kvnode.server.storage.rocksdb.options import BLOB_AGE_CUTOFF
 from kvnode.server.storage.sizes import MIB, Sizes, list_files
 
+_BLOB_FILE: Final = re.compile(r"[0-9]+\.blob")
 _SLICE_BYTES_MAX: Final = 256 * MIB
 """Maximum bytes that one step of a manual compaction covers. This bounds a shutdown, which waits for the step."""
 
@@ -32,7 +34,7 @@ def measure(database: Rdict, path: Path, sizes: Sizes, is_tight: bool) -> DiskUs
         on_disk[name.rpartition(".")[2]] += max(stats.st_size, stats.st_blocks * 512)
     tables_bytes = _property(database, "total-sst-files-size")
     blobs_bytes = _property(database, "total-blob-file-size")
-    blobs = sorted((len(name), name, stats.st_size) for name, stats in files if name.endswith(".blob"))
+    blobs = sorted((int(name.partition(".")[0]), stats.st_size) for name, stats in files if _BLOB_FILE.fullmatch(name))
     old_blobs = blobs[: int(len(blobs) * BLOB_AGE_CUTOFF)]
     old_blob_bytes = sum(size for *_, size in old_blobs or blobs)  # Without old ones, `all_blobs` may move all.
     compaction_bytes = sizes.compaction_needs(tables_bytes, _top_bytes(database), old_blob_bytes)
@@ -41,6 +43,7 @@ def measure(database: Rdict, path: Path, sizes: Sizes, is_tight: bool) -> DiskUs
         rows_bytes=tables_bytes + blobs_bytes,
         dead_blob_bytes=_property(database, "live-blob-file-garbage-size"),
         has_old_blobs=bool(old_blobs),
+        blob_numbers=range(blobs[0][0], blobs[-1][0] + 1) if blobs else range(0),
         compaction_bytes=compaction_bytes,
         steps=1 + tables_bytes // min(_SLICE_BYTES_MAX, 4 * sizes.compaction_bytes),
     )

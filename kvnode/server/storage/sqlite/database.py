@@ -16,11 +16,12 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from kvnode.config import Limits
+from kvnode.server.storage import database as interface
 from kvnode.server.storage import name_codec
 from kvnode.server.storage.database import SKIPPED_KEYS_MAX, DiskUse
 from kvnode.server.storage.engine import Footprint
@@ -33,6 +34,7 @@ from kvnode.server.storage.sqlite import files
 from kvnode.server.storage.sqlite.blocks import END, PAGE_BYTES
 from kvnode.server.storage.sqlite.key_filter import KeyFilter
 from kvnode.server.storage.sqlite.reader import Reader
+from kvnode.server.storage.sqlite.rebuild import clean_copy
 from kvnode.server.storage.sqlite.states import Copy, State
 from kvnode.server.storage.sqlite.write_buffer import WriteBuffer
 from kvnode.server.storage.sqlite.writer import BATCH_KEYS, RUN_BLOCKS, Writer
@@ -249,6 +251,55 @@ class SqliteDatabase:
                     if files.journal_bytes(self._path) != self._pinned_bytes:
                         self._publish()
                 time.sleep(0.001)  # Locks are not fair, so a waiting flush needs this chance.
+
+    def erase(self, is_cancelled: Callable[[], bool]) -> str:
+        """Replace the bounds that are removed keys, and then every page. Flushes wait for the second part."""
+        try:
+            start = b""
+            while start < END and not is_cancelled():
+                with self._writing("compacted"):
+                    self._check_file()
+                    start = self._writer.renew_bounds(start)
+                    if self._is_journal_due():
+                        self._publish(will_continue=True)
+                time.sleep(0.001)  # Locks are not fair, so a waiting flush needs this chance.
+            with self._writing("compacted"):
+                self._publish()
+                leftover = interface.HELD_BY_BACKUP if self._frozen else self._rebuild(is_cancelled)
+            return leftover or self._await_empty_journal(is_cancelled)
+        except StorageError as error:
+            return str(error)
+
+    def _rebuild(self, is_cancelled: Callable[[], bool]) -> str:
+        """Replace all pages with those of a clean copy. Return "", or the reason why that is impossible."""
+        needs_bytes = 2 * self._size_bytes  # for the copy and for the journal
+        if (spare_bytes := self._spare_bytes()) < needs_bytes:
+            return (
+                f"rebuilding {files.DATABASE} needs {needs_bytes:,} bytes of free disk space beyond the reserve, and"
+                f" there are {max(0, spare_bytes):,}; remove other files from the disk, or enlarge it"
+            )
+        file = self._path / files.COPY.format(next(self._copy_numbers))
+        with ExitStack() as stack:
+            try:
+                copy = stack.enter_context(clean_copy(self._path, file, is_cancelled))
+            except (OSError, *files.FAILURES) as error:
+                if files.is_damage(error) and not is_cancelled():
+                    raise
+                return f"its copy {file} cannot be written ({error})"
+            self._writer.replace_with(copy)
+        self._publish()
+        return ""
+
+    def _await_empty_journal(self, is_cancelled: Callable[[], bool]) -> str:
+        """Wait until no scan keeps the old pages in the file, and no backup has a copy. Return "" if that happens."""
+        deadline_s = time.monotonic() + interface.RELEASE_WAIT_S
+        while self._pinned_bytes or any(copy.thread.is_alive() for copy in self._copies):
+            if time.monotonic() >= deadline_s or is_cancelled():
+                return interface.HELD_BY_BACKUP
+            time.sleep(0.05)
+            with self._writing("compacted"):
+                self._publish()
+        return ""
 
     def _shrink(self) -> bool:
         """Cut some unused space off the file. Return False if none remains."""

@@ -54,10 +54,14 @@ _UNREADABLE: Final = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ
 """The I/O errors that do mean damage."""
 
 
+def uri(file: Path, parameters: str) -> str:
+    """Return the name under which SQLite opens `file` with the URI `parameters`."""
+    return f"{file.absolute().as_uri()}?{parameters}"
+
+
 def connect(file: Path, parameters: str) -> sqlite3.Connection:
     """Open `file` with the URI `parameters`. One thread at a time may use the connection."""
-    uri = f"{file.absolute().as_uri()}?{parameters}"
-    connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
+    connection = sqlite3.connect(uri(file, parameters), uri=True, isolation_level=None, check_same_thread=False)
     connection.text_factory = bytes  # A flipped bit can turn a blob into invalid text.
     return connection
 
@@ -69,11 +73,7 @@ def create(folder: Path) -> None:
     draft.unlink(missing_ok=True)
     first = blocks.encode(blocks.Block(b"", blocks.END, {}))
     with closing(connect(draft, "mode=rwc")) as connection:
-        # The page size and `auto_vacuum` cannot be changed later without a second copy of the file.
-        connection.executescript(
-            f"PRAGMA page_size = {blocks.PAGE_BYTES}; PRAGMA auto_vacuum = INCREMENTAL;"
-            f"PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; {';'.join(blocks.SCHEMA)}"
-        )
+        create_tables(connection)
         connection.execute("INSERT INTO blocks VALUES (1, ?)", (first,))
         connection.execute("INSERT INTO ranges VALUES (?, 1, ?)", (b"", crc32c(first)))
         connection.execute(
@@ -84,6 +84,15 @@ def create(folder: Path) -> None:
     content = draft.read_bytes()
     draft.unlink()
     files.replace(folder / DATABASE, content)
+
+
+def create_tables(connection: sqlite3.Connection) -> None:
+    """Set up a new file, which is a draft and so needs no journal."""
+    # The page size and `auto_vacuum` cannot be changed later without a second copy of the file.
+    connection.executescript(
+        f"PRAGMA page_size = {blocks.PAGE_BYTES}; PRAGMA auto_vacuum = INCREMENTAL;"
+        f"PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; {';'.join(blocks.SCHEMA)}"
+    )
 
 
 def require_unused(folder: Path) -> None:

@@ -125,6 +125,20 @@ class Writer:
             self._commit()
         return run[-1].block.high
 
+    def renew_bounds(self, start: bytes) -> bytes:
+        """Like `repack`, but rewrite the blocks if the key of a removed row is still the bound between two of them."""
+        run = self._load_run(start)
+        if any(each.block.low not in each.block.rows for each in run[1:]):
+            self._execute("BEGIN IMMEDIATE")
+            self._store([run])
+            self._commit()
+        last = run[-1].block
+        return END if last.high == END else last.low  # The runs overlap, so that each bound is inside one.
+
+    def replace_with(self, copy: sqlite3.Connection) -> None:
+        """Overwrite all pages with those of `copy`, which has the same rows. This is one transaction of any size."""
+        copy.backup(self._connection)
+
     def shrink(self) -> bool:
         """Do one short step of cutting the unused space off the file. Return False if there is none."""
         has_progressed = free_space.shrink(self._connection, self._new_row_id)

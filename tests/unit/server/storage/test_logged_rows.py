@@ -63,6 +63,24 @@ def test_a_stalled_database_makes_writes_overloaded_while_reads_go_on() -> None:
     assert not DiskSpace(engine).is_write_stalled
 
 
+def test_a_power_cut_at_any_write_loses_nothing_while_the_segments_are_emptied() -> None:
+    bench = Bench()
+    cuts: list[tuple[SimDisk, list[bytes]]] = []
+    for number in range(3 * SEGMENT_RECORDS):
+        bench.put(b"old", b"secret" if number < 3 * SEGMENT_RECORDS - 1 else b"row")
+    bench.rows.checkpoint(lambda: None)
+    bench.run()
+    bench.disk.on_write = lambda: cuts.append((bench.disk.crashed(is_power_cut=True), list(bench.acknowledged)))
+    bench.rows.log.is_erasing = True
+    for key in (b"first", b"second"):
+        bench.rows.checkpoint(lambda: None)
+        bench.put(key)
+    assert [name for name, content in bench.disk.log_files().items() if b"secret" in content] == []
+    for disk, acknowledged in cuts:
+        rows = Bench(disk).rows
+        assert [key for key in acknowledged if rows.get(key) != with_checksum(key, b"row")] == []
+
+
 def test_only_the_last_version_of_a_row_reaches_the_database() -> None:
     bench, done = Bench(), []
     for number in range(5):
