@@ -33,6 +33,8 @@ class KvError(Exception):
 class InvalidRequest(KvError, ValueError):
     """An argument is invalid; the message names it and its limits. The operation was not applied.
 
+    If a lock refuses what a decorated function has returned, that function has run, and `outcome` is "unknown".
+
     Attributes:
         argument: The name of the keyword argument at fault. Set only for some errors, so that a tool can report them
             in terms of its own options; otherwise empty.

@@ -73,6 +73,19 @@ class LockNotAcquired(KvError):
         self.current = current
 
 
+class LockLost(KvError):
+    """The block or the decorated call of a lock has run to its end, but the lock was lost before that.
+
+    Another holder may have run at the same time. What the block has done is not undone, so do not simply repeat it.
+
+    It is not raised if the program has learned of the loss, from `Lease.lost` or from a transaction with `lease=`, or
+    if the block raises another exception.
+    """
+
+    code = "lock-lost"
+    outcome = "unknown"
+
+
 class OutcomeUnknown(KvError):
     """The write may or may not have been applied, and may still be applied until a later operation resolves it.
 

@@ -101,7 +101,7 @@ class FirstConnection(Generic[Client]):
             if self._timer is not None:
                 self._timer.cancel()
             self._attempt = tasks.start(self._connect(wait_s))
-            cancel_loop_hook = loop_end.register(loop_end.Hook(self.close, abort=self._stop_retrying))
+            cancel_loop_hook = loop_end.register(self._stop_retrying)
             self._attempt.add_done_callback(partial(self._on_attempt_done, cancel_loop_hook))
         return self._attempt
 

@@ -16,7 +16,6 @@ from functools import wraps
 from math import inf
 from typing import Any, NoReturn, Self
 
-from kvclient import tasks
 from kvclient.errors import NotConnected, client_closed
 from kvclient.first_connection import (
     FirstConnection,
@@ -29,9 +28,11 @@ from kvclient.first_connection import (
 from kvclient.guesses import GuessedMethods
 from kvclient.handle import AsyncOnly, StoreHandle, store_name
 from kvclient.ops.locks.decorators import AsyncKeepAlive
+from kvclient.ops.locks.lease import Lease
 from kvclient.ops.locks.lock_handle import Lock
 from kvclient.ops.watches.iterator import AsyncWatch
 from kvclient.options import store_prefix
+from kvclient.state.locks import Claim
 from kvclient.store import Store
 from kvclient.store.base import NOT_PICKLED, name_class_after, name_methods_after
 
@@ -148,11 +149,20 @@ class LazyStore(StoreHandle, GuessedMethods):
 
     def lock(self, key: str, **options: Any) -> Lock:
         """Return a lock that connects when it is acquired."""
-        return Lock(key, lambda: self._enter("lock", key, **options))
+
+        async def plain_store() -> Any:
+            return (await self._real())._plain()
+
+        async def take(claim: Claim) -> Lease:
+            lease: Lease = await (await self._real()).lock(key, **options)._hold(claim)
+            lease._reconnect = plain_store
+            return lease
+
+        return Lock(key, take)
 
     def keep_alive(self, *arguments: Any, **options: Any) -> AbstractAsyncContextManager[None]:
         """Return a context manager for `Store.keep_alive` that connects when it is entered."""
-        return AsyncKeepAlive(lambda: self._enter("keep_alive", *arguments, **options))
+        return AsyncKeepAlive(lambda: _LazyBlock(self._real, lambda store: store.keep_alive(*arguments, **options)))
 
     @wraps(Store.watch)
     def watch(self, /, *arguments: Any, **options: Any) -> AsyncGenerator[Any, None]:
@@ -163,10 +173,22 @@ class LazyStore(StoreHandle, GuessedMethods):
         """Return a prefix watch that connects when it is first iterated."""
         return _LazyPrefixWatch(lambda: self._real(options), lambda store: store.watch_prefix(*arguments, **options))
 
-    @tasks.context_manager
-    async def _enter(self, method: str, /, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
-        async with getattr(await self._real(), method)(*arguments, **options) as entered:
-            yield entered
+
+class _LazyBlock:
+    """A proxy for the block of a `keep_alive`. It is not a generator, because garbage collection would leave that."""
+
+    def __init__(self, store: Callable[[], Awaitable[Any]], make: Callable[[Any], Any]) -> None:
+        self._store = store
+        self._make = make
+        self._entered: list[AbstractAsyncContextManager[None]] = []
+
+    async def __aenter__(self) -> None:
+        block = self._make(await self._store())
+        await block.__aenter__()
+        self._entered.append(block)
+
+    async def __aexit__(self, *error: Any) -> None:
+        await self._entered.pop().__aexit__(*error)
 
 
 class _LazyWatch(AsyncWatch[Any]):

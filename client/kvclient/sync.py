@@ -18,10 +18,10 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from functools import cache, wraps
-from inspect import iscoroutinefunction
 from typing import Any, Concatenate, Generic, Literal, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
+from weakref import ref
 
 from kvclient import client as aio
 from kvclient import runtime
@@ -37,18 +37,20 @@ from kvclient.net.addressing.credentials import File
 from kvclient.operation_ids import OperationId
 from kvclient.ops.listings.folders import Entry
 from kvclient.ops.listings.scan import next_chunk
-from kvclient.ops.locks.decorators import Decorator, KeepAlive
-from kvclient.ops.locks.lock import Lease
+from kvclient.ops.locks.decorators import Decorator, KeepAlive, is_async_def
+from kvclient.ops.locks.lease import Lease
 from kvclient.ops.locks.lock_handle import Holds, hints_at_options
 from kvclient.ops.requests.batch import unique_keys
 from kvclient.ops.transactions.atomically import Transaction as AsyncTransaction
 from kvclient.ops.watches.iterator import AsyncWatch
 from kvclient.ops.watches.watch_prefix import KeyChange
 from kvclient.options import Concurrency, Consistency, Copies, PutTtl, Seconds, StoreOptions, Tracing, Ttl
+from kvclient.state.locks import Claim
 from kvclient.state.read_cache import BYTES_MAX
 from kvclient.store import Store as AsyncStore
 from kvclient.store.base import NOT_PICKLED
 from kvclient.store.computed import Computation
+from kvclient.sync_runner import blocks
 from kvclient.sync_runner.iterators import key_watch, prefix_watch
 from kvclient.sync_runner.shared import Shared
 from kvclient.sync_runner.thread import Thread
@@ -823,7 +825,7 @@ class Store(StoreHandle[V], GuessedMethods):
                 able to check the outcome later, have `function` also write a marker key.
             KvError: A read or the commit failed. Nothing was changed.
         """
-        if iscoroutinefunction(function):  # its body would silently never run
+        if is_async_def(function):  # its body would silently never run
             raise InvalidRequest("atomically() of kvclient.sync takes a plain function, not an async one")
         thread, store, timeout = self._start(timeout)
         with store._span("atomically"):
@@ -886,9 +888,10 @@ class Store(StoreHandle[V], GuessedMethods):
     def lock(self, key: str, *, ttl: Seconds | str, wait: Seconds | None = None, value: Any = None) -> Lock:
         """Return a distributed lock, which only one caller in the whole cluster can hold at a time.
 
-        The client renews the lock in the background. If this process dies or stalls, the lock is released after `ttl`.
+        The client renews the lock in the background. If this process dies or stalls, the lock expires after `ttl`.
         Check `lease.lost` before each step that requires the lock, and pass `lease=` to `transact` or `atomically` to
-        write only while the lock is held.
+        write only while the lock is held. The holder's reads on this client are strong by default, so they show what
+        the previous holder has written.
 
         Example:
             with kv.lock("locks/report", ttl=30, wait=60) as lease:
@@ -897,7 +900,7 @@ class Store(StoreHandle[V], GuessedMethods):
 
         Args:
             key: The key that represents the lock. It must differ from the keys of the data that the lock protects.
-            ttl: Seconds after which the lock is released if its holder stalls, is cut off or dies.
+            ttl: Seconds after which the lock expires if its holder stalls, is cut off, or ends without a release.
             wait: Seconds to wait for the lock. None waits indefinitely. 0 tries once, without regard to other waiters.
             value: Identifies the holder. Other clients can read or watch `key`, whose value is `{"token": ...,
                 "holder": value}`.
@@ -908,6 +911,7 @@ class Store(StoreHandle[V], GuessedMethods):
 
         Raises:
             LockNotAcquired: Another client held the lock for all of `wait`.
+            LockLost: The lock was lost before its block ended, and the program has not noticed that.
             EtagMismatch: `key` holds data that does not expire.
             InvalidRequest: An argument is invalid, `key` is the reserved key "lock-tokens", or the store holds CRDTs.
             KvError: The cluster was unavailable when `wait` ended, or rejected a request. If the lock was taken
@@ -917,7 +921,12 @@ class Store(StoreHandle[V], GuessedMethods):
         their `wait` runs out, one that gives up passes its place to a later one. The lock is not reentrant: if `wait`
         is None and this thread already holds it, the client warns once, and waits.
         """
-        return Lock(key, lambda caller: self._hold(lambda store: store._lock(key, ttl, wait, value, caller)))
+
+        def take() -> Lease:
+            claim, caller = Claim(), ref(threading.current_thread())
+            return blocks.acquire(self._here, lambda store: store._acquire(key, ttl, wait, value, claim, caller))
+
+        return Lock(key, take)
 
     def get_or_compute(
         self,
@@ -972,13 +981,13 @@ class Store(StoreHandle[V], GuessedMethods):
         strongly, and only if the key is still missing. A `delete` of the key or a `delete_prefix` while `function` runs
         prevents the result from being stored, if it waits for a majority, as it does by default.
         """
-        if iscoroutinefunction(function):
+        if is_async_def(function):
             raise InvalidRequest("get_or_compute() of kvclient.sync takes a plain function, not an async one")
         thread, store, first_timeout = self._start(timeout)
         call = Computation(key, function, ttl, wait, lock_ttl, max_age, timeout)
         if (item := thread.run_here(store._look_up(call._replace(timeout=first_timeout)), first_timeout)) is not None:
             return item
-        with self._hold(lambda store: store._item_or_turn(call)) as found:
+        with blocks.Block(self._here, lambda store: store._item_or_turn(call)) as found:
             if isinstance(found, Item):
                 return found
             return thread.run(store._put_computed(call, found, function()), timeout, has_effect=True)
@@ -986,9 +995,9 @@ class Store(StoreHandle[V], GuessedMethods):
     def keep_alive(self, key: str, value: V, ttl: Seconds | str) -> AbstractContextManager[None]:
         """Make `key` exist while the block runs and this process lives: `with kv.keep_alive("web/1", url, 10)`.
 
-        The client writes the key on entry and after every third of `ttl`, and deletes it on exit. If the key expires
-        during an outage, or another client deletes or changes it, the next write restores it. Unlike `lock`, this
-        excludes no other client, so give each process its own key.
+        The client writes the key on entry and after every third of `ttl`, and deletes it when the block ends. If the
+        key expires during an outage, or another client deletes or changes it, the next write restores it. Unlike
+        `lock`, this excludes no other client, so give each process its own key.
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
@@ -1002,29 +1011,22 @@ class Store(StoreHandle[V], GuessedMethods):
             InvalidRequest: An argument is invalid, or the store holds CRDTs.
             KvError: The first write failed. Later failures are logged and retried.
         """
-        return KeepAlive(lambda: self._hold(lambda store: store.keep_alive(key, value, ttl)))
-
-    @contextmanager
-    def _hold(self, make: Callable[[AsyncStore], AbstractAsyncContextManager[T]]) -> Iterator[T]:
-        """Enter and leave an async context manager on the background thread."""
-        thread, store = self._here()
-        with thread.hold(thread.call(lambda: make(store))) as entered:
-            yield entered
+        return KeepAlive(lambda: blocks.Block(self._here, lambda store: store.keep_alive(key, value, ttl)))
 
 
 class Lock(Decorator):
     """A distributed lock, from `Store.lock`. Use it in a `with` statement, or call `acquire` and `release`.
 
-    Keep a reference to this object while you hold the lock. It can be used again after a release. If the
-    main thread still holds the lock when the program exits, the lock is released then.
+    The lock is renewed while the program refers to this object or to the lease. The object can be used again after a
+    release. A block raises `LockLost` at its end if the lock was lost unnoticed.
 
     As a decorator, it holds the lock during each call of an ordinary function. It refuses an `async def`, a generator
-    and a function that returns a coroutine with `InvalidRequest`.
+    and a function that returns either with `InvalidRequest`.
     """
 
-    def __init__(self, key: str, hold: Callable[[object], AbstractContextManager[Lease]]) -> None:
+    def __init__(self, key: str, hold: Callable[[], Lease]) -> None:
         self._hold = hold
-        self._holds: Holds[AbstractContextManager[Lease]] = Holds(key)
+        self._holds = Holds(key)
 
     def acquire(self) -> Lease:
         """Wait for the lock for as long as `wait` allows, and renew it in the background until `release`.
@@ -1036,10 +1038,7 @@ class Lock(Decorator):
             LockNotAcquired: Another client held the lock for all of `wait`.
             KvError: As for `Store.lock`.
         """
-        caller = threading.current_thread()
-        hold = self._hold(caller)
-        lease = hold.__enter__()
-        self._holds.add(caller, hold)
+        self._holds.add(threading.current_thread(), lease := self._hold(), is_block=False)
         return lease
 
     def release(self) -> None:
@@ -1048,13 +1047,14 @@ class Lock(Decorator):
         Raises:
             InvalidRequest: The lock was not acquired through this object, or has already been released.
         """
-        self._holds.pop(threading.current_thread()).__exit__(None, None, None)
+        self._holds.pop(threading.current_thread()).release()
 
     def __enter__(self) -> Lease:
-        return self.acquire()
+        self._holds.add(threading.current_thread(), lease := self._hold(), is_block=True)
+        return lease
 
-    def __exit__(self, *_: object) -> None:
-        self.release()
+    def __exit__(self, kind: type[BaseException] | None = None, *_: object) -> None:
+        blocks.end_block(self._holds.pop(threading.current_thread()), kind)
 
 
 class Transaction(Generic[V]):

@@ -14,10 +14,12 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextvars import Context, copy_context
 from functools import wraps
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
+GRACE_S: Final = 1.0
 _AWAITS_MAX: Final = 16
 """More than the number of nested blocks that await something when a task of the client ends."""
 _hidden: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet[asyncio.Task[Any]]]] = WeakKeyDictionary()
@@ -50,17 +52,32 @@ def hide(task: asyncio.Task[Any]) -> None:
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # the program has no way to cancel it
 
 
-def context_manager(function: Callable[P, AsyncIterator[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
-    """Like `asynccontextmanager`, except that `loop.shutdown_asyncgens` does not close the generator.
+async def finish(until_ended: Callable[[], Awaitable[object]]) -> None:
+    """Wait for a release that runs in the background. If the caller is cancelled, wait up to `GRACE_S` more.
 
-    It closes all generators at once. One that is also ended by an enclosing generator would raise RuntimeError, and a
-    lock would be released before the cleanup that it protects.
+    `asyncio.run` cancels the remaining tasks, and closes the loop once they have ended. That would stop the release.
+    """
+    try:
+        await until_ended()
+    except asyncio.CancelledError:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GRACE_S):
+                await until_ended()
+        raise
+
+
+def context_manager(function: Callable[P, AsyncIterator[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
+    """Like `asynccontextmanager`, except that only the end of the block ends the generator.
+
+    `loop.shutdown_asyncgens` closes all generators at once. One that is also ended by an enclosing generator would
+    raise RuntimeError, and a lock would be released before the cleanup that it protects. Garbage collection must not
+    release a lock either.
     """
     return asynccontextmanager(wraps(function)(lambda *args, **options: _Unlisted(function(*args, **options))))
 
 
 class _Unlisted(AsyncIterator[Any]):
-    """An async generator that the event loop does not list. The loop still closes it if it is garbage collected."""
+    """An async generator that the event loop neither lists nor closes."""
 
     def __init__(self, generator: Any) -> None:
         self._generator = generator
@@ -69,7 +86,7 @@ class _Unlisted(AsyncIterator[Any]):
 
     def __anext__(self) -> Any:
         hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(firstiter=None)
+        sys.set_asyncgen_hooks(firstiter=None, finalizer=lambda _: None)
         try:
             return anext(self._generator)
         finally:
@@ -79,6 +96,14 @@ class _Unlisted(AsyncIterator[Any]):
 def is_simulated() -> bool:
     """Return whether the running loop is the simulator's, which has no real sockets and cannot run by itself."""
     return hasattr(asyncio.get_running_loop(), "connects_by_name")
+
+
+def bare_context() -> Context:
+    """Return a context for the tasks and callbacks of a lock, which must not keep the program's `Lock` alive.
+
+    A web framework has its request in a context variable, and the request may refer to the lock, as Flask's `g` does.
+    """
+    return copy_context() if is_simulated() else Context()  # the simulator finds a task's process in its context
 
 
 class _Unwind(BaseException):

@@ -142,6 +142,14 @@ def test_the_watchdog_counts_a_suspend_as_the_lease_does(monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
+def test_a_command_that_ends_before_a_renewal_finds_its_key_deleted_exits_with_1(shared_cluster: Any) -> None:
+    delete = "import sys, kvclient.sync; kvclient.sync.connect(sys.argv[1], timeout=30).delete('deleted')"
+    line = [*lock_line(shared_cluster, "deleted", "--ttl", "600"), sys.executable, "-c", delete]
+    done = subprocess.run([*line, shared_cluster.addresses[0]], capture_output=True, text=True, check=False)
+    assert (done.returncode, "the lock 'deleted' was lost while" in done.stderr) == (1, True), done.stderr
+
+
+@pytest.mark.slow
 def test_a_missing_command_exits_as_in_a_shell(shared_cluster: Any) -> None:
     done = subprocess.run([*lock_line(shared_cluster, "missing"), "./missing"], capture_output=True, check=False)
     assert (done.returncode, done.stderr) == (127, b"kvnode: cannot run ./missing: No such file or directory\n")

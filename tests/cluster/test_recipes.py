@@ -20,6 +20,7 @@ import kvclient
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 OUTPUTS = {
     "rate_limiter": "5 of 8 requests may pass",
+    "semaphore": "6 exports ran, and at most 3 at a time",
     "transfer": "ada has 70\nbob has 130",
     "web_sessions": "ada has {'tea': 2, 'milk': 1}\nand is logged out",
 }

@@ -19,6 +19,7 @@ RUNS = 8
         ("transfer.py", "ada has 70\nbob has 130"),
         ("web_sessions.py", "and is logged out"),
         ("rate_limiter.py", "of 8 requests may pass"),
+        ("semaphore.py", "6 exports ran"),
         ("job_queue.py mail 1", "submitted mail"),
     ],
 )

@@ -5,7 +5,7 @@ import html
 import inspect
 import pickle
 import re
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
@@ -460,9 +460,17 @@ def test_a_commit_under_a_lease_that_has_a_successor_is_a_violation(monkeypatch)
     assert "client 2 acquired the lock 'runner' (token 2" in text
 
 
+@asynccontextmanager
+async def losing(kv, ttl):
+    """Hold a lock that the block loses without noticing."""
+    with pytest.raises(kvclient.LockLost):
+        async with kv.lock("runner", ttl=ttl) as lease:
+            yield lease
+
+
 def test_breaking_a_lock_is_no_violation():
     async def program(sim, ada, bob):
-        async with ada.lock("runner", ttl=5):
+        async with losing(ada, ttl=5):
             await bob.delete("runner")
             async with bob.lock("runner", ttl=5):
                 await asyncio.sleep(0.1)
@@ -472,12 +480,13 @@ def test_breaking_a_lock_is_no_violation():
 
 def test_a_holder_that_writes_after_losing_its_lock_is_listed():
     async def program(sim, ada, bob):
-        async with ada.lock("runner", ttl=1):
-            await ada.put("report", "in time")
-            sim.faults.pause("n1")
-            await asyncio.sleep(1.5)
-            sim.faults.heal()
-            await ada.put("report", "too late")
+        with pytest.raises(kvclient.LockLost):  # noqa: PT012
+            async with ada.lock("runner", ttl=1):
+                await ada.put("report", "in time")
+                sim.faults.pause("n1")
+                await asyncio.sleep(1.5)
+                sim.faults.heal()
+                await ada.put("report", "too late")
         await ada.put("report", "outside")
 
     report = history_of(program).check()
@@ -506,7 +515,7 @@ async def check_one_key_and_put_another(tx):
 def test_a_late_write_is_unfenced_only_if_it_cannot_have_checked_a_token(write, unfenced):
     async def program(sim, ada, bob):
         stored = await ada.put("token", 0)
-        async with ada.lock("runner", ttl=1):
+        async with losing(ada, ttl=1):
             sim.faults.pause("n1")
             await asyncio.sleep(1.5)
             sim.faults.heal()
@@ -574,7 +583,7 @@ async def put_as_holder_and_afterwards(kv):
 def test_a_late_conditional_write_is_unfenced_if_it_overwrites_a_later_holder(meanwhile, write, unfenced):
     async def program(sim, ada, bob):
         await put_as_holder(bob)
-        async with ada.lock("runner", ttl=1):
+        async with losing(ada, ttl=1):
             await lose_the_lock(sim)
             await in_the_background(meanwhile(bob))
             await write(ada)
@@ -585,7 +594,7 @@ def test_a_late_conditional_write_is_unfenced_if_it_overwrites_a_later_holder(me
 
 def test_a_rejection_that_is_noted_in_a_later_holders_key_is_listed_with_a_remedy():
     async def program(sim, ada, bob):
-        async with ada.lock("runner", ttl=1):
+        async with losing(ada, ttl=1):
             await lose_the_lock(sim)
             await in_the_background(put_as_holder(bob))
             await ada.update("report", lambda old: f"{old}, 1 rejected")
@@ -609,7 +618,7 @@ def count_the_job_again(report, token):
 def test_a_counted_rejection_and_a_job_that_is_counted_twice_have_the_same_history():
     def calls_with(change):
         async def program(sim, ada, bob):
-            async with ada.lock("runner", ttl=1) as former:
+            async with losing(ada, ttl=1) as former:
                 await lose_the_lock(sim)
                 async with bob.lock("runner", ttl=5) as current:
                     await bob.put("report", {"token": current.token, "count": 1})
@@ -629,7 +638,7 @@ def test_a_rejection_that_is_noted_in_a_key_of_its_own_is_not_listed():
         tx.put("rejections", 1)
 
     async def program(sim, ada, bob):
-        async with ada.lock("runner", ttl=1):
+        async with losing(ada, ttl=1):
             await lose_the_lock(sim)
             await in_the_background(put_as_holder(bob))
             await ada.atomically(note_rejection)
@@ -640,7 +649,7 @@ def test_a_rejection_that_is_noted_in_a_key_of_its_own_is_not_listed():
 def test_a_late_update_that_begins_first_but_is_applied_after_a_later_holders_write_is_unfenced():
     async def program(sim, ada, bob):
         await bob.put("report", "first")
-        async with ada.lock("runner", ttl=1):
+        async with losing(ada, ttl=1):
             await lose_the_lock(sim)
             async with bob.lock("runner", ttl=5):
                 etag = (await bob.get("report")).etag
@@ -652,7 +661,7 @@ def test_a_late_update_that_begins_first_but_is_applied_after_a_later_holders_wr
 @pytest.mark.parametrize(("last", "unfenced"), [("ada", 1), ("bob", 0)])
 def test_two_holders_in_one_task_are_told_apart_by_their_clients(last, unfenced):
     async def program(sim, ada, bob):
-        async with ada.lock("runner", ttl=1):
+        async with losing(ada, ttl=1):
             await lose_the_lock(sim)
             async with bob.lock("runner", ttl=5):
                 await bob.update("report", lambda _: "current")

@@ -248,7 +248,7 @@ def test_waiters_and_the_watch_command_outlast_an_outage_of_all_nodes(world: Sim
 
     async def main(kv: kvclient.Kv, other: kvclient.Kv) -> None:
         watching = asyncio.ensure_future(watch(other))
-        async with kv.lock("lock", ttl=TTL_S):
+        async with kv.lock("lock", ttl=TTL_S) as lease:
             waiting = [await arrive(other, served, "before"), await arrive(other, served, "patient", wait=600)]
             impatient = await arrive(other, served, "impatient", wait=20)
             for index in range(3):
@@ -258,7 +258,8 @@ def test_waiters_and_the_watch_command_outlast_an_outage_of_all_nodes(world: Sim
             assert isinstance(impatient.exception(), kvclient.KvError)
             for index in range(3):
                 recover(world, index)
-            await asyncio.wait_for(asyncio.gather(*waiting), 60)  # the holder has lost the lock, but not left the block
+            await asyncio.wait_for(asyncio.gather(*waiting), 60)
+            assert lease.lost  # although the holder has not left the block
         await kv.put("watched", 1, consistency="strong")
         await asyncio.sleep(5)
         watching.cancel()

@@ -1,8 +1,7 @@
-"""Ends the clients that a program has not closed, and releases their locks (R228).
+"""Quietly ends the clients that a program has not closed. It releases no lock, because the work may go on (R228).
 
-`loop_end` closes them with their event loop, and `process_exit` does so for a loop that is never closed. If a loop has
-ended without either, `late_release` reconnects at the exit, and deletes the keys that `held_keys` still lists.
+`loop_end` closes their sockets with their event loop, and `process_exit` does so for a loop that is never closed.
 
-A client registers with `loop_end` and `held_keys`, whereas `late_release` uses a client. Each module therefore has its
-own import layer, and this file must import none of them.
+The connection pool registers with `loop_end`, whereas `process_exit` needs a part of `net`. Each module therefore has
+its own import layer, and this file must import neither.
 """

@@ -1,8 +1,7 @@
 """Ends the client's work on event loops when the program exits.
 
-The clients of the program's idle loops are closed, and the locks that its closed loops still hold are released (R228).
-The sync clients release the main thread's locks. Then the client's background loops are parked. The thread of a parked
-loop blocks forever.
+The clients of the program's idle loops are aborted, and the sync clients leave the queues of locks. No lock is released
+(R228). Then the client's background loops are parked. The thread of a parked loop blocks forever.
 
 uvloop enters Python from C for each event. If a daemon thread does so after the interpreter is gone, the process dies
 with a segmentation fault. A thread that is blocked on a lock is safe.
@@ -19,42 +18,41 @@ import asyncio
 import atexit
 import os
 import sys
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
-from kvclient import runtime
+from kvclient import runtime, tasks
 from kvclient.net.addressing import threads
-from kvclient.shutdown import late_release, loop_end
+from kvclient.shutdown import loop_end
 
-RELEASE_S: Final = 2.0
-"""The longest time for which the exit waits for the sync clients to release their locks. Those that remain expire."""
+LEAVE_S: Final = 2.0
+"""The longest time for which the exit waits for the sync clients to leave their queues. Remaining places expire."""
 PARK_S: Final = 1.0
 """The longest time for which the exit waits for loops that are blocked, for example by an `update` function."""
 
-Release = Callable[[Callable[[], None]], None]
-"""Starts to release the main thread's locks on a loop. Its argument is called at the end, on any thread."""
+ExitWork = Callable[[], Coroutine[Any, Any, None] | None]
+"""Returns what a loop should do before it is parked, if anything."""
 
 
 class _Running(NamedTuple):
     process: int
     lock: Any
     """The loop's thread holds it until it is parked or has ended."""
-    release: Release
+    exit_work: ExitWork
 
 
 _loops: Final[dict[asyncio.AbstractEventLoop, _Running]] = {}
 
 
 @contextmanager
-def parked_at_exit(loop: asyncio.AbstractEventLoop, release: Release = lambda on_end: on_end()) -> Iterator[None]:
-    """If the program exits during the `with` block, call `release` and then park `loop`.
+def parked_at_exit(loop: asyncio.AbstractEventLoop, exit_work: ExitWork = lambda: None) -> Iterator[None]:
+    """If the program exits during the `with` block, run `exit_work` on `loop` and then park it.
 
     The block must both run and close the loop.
     """
     running = _held_lock()
-    _loops[loop] = _Running(os.getpid(), running, release)
+    _loops[loop] = _Running(os.getpid(), running, exit_work)
     try:
         yield
     finally:
@@ -79,18 +77,25 @@ def _own_loops() -> dict[asyncio.AbstractEventLoop, _Running]:
     return {loop: running for loop, running in _loops.copy().items() if running.process == os.getpid()}
 
 
-def _release_all() -> None:
-    # After Ctrl-C, Python exits without waiting for its threads, which may be working under the main thread's locks.
-    # `is_alive` would not do, because an interrupted `join` can mark a running thread as stopped.
-    if any(not thread.daemon and thread is not threading.main_thread() for thread in threading.enumerate()):
-        return
-    # These are not `threads.Signal`s, whose wait would let gevent resume greenlets while their locks are released.
-    pending = [(running, _held_lock()) for running in _own_loops().values()]
-    for running, releasing in pending:
-        running.release(releasing.release)
-    until_s = runtime.monotonic_s() + RELEASE_S
-    for _, releasing in pending:
-        releasing.acquire(timeout=max(0.0, until_s - runtime.monotonic_s()))
+def _finish_all() -> None:
+    pending = []
+    for loop, running in _own_loops().items():
+        if (work := running.exit_work()) is not None:
+            # This is no `threads.Signal`, whose wait would let gevent resume the program's greenlets.
+            working = _held_lock()
+            try:
+                loop.call_soon_threadsafe(_start, work, working)
+            except RuntimeError:  # the loop has just been closed
+                work.close()
+            else:
+                pending.append(working)
+    until_s = runtime.monotonic_s() + LEAVE_S
+    for working in pending:
+        working.acquire(timeout=max(0.0, until_s - runtime.monotonic_s()))
+
+
+def _start(work: Coroutine[Any, Any, None], working: Any) -> None:
+    tasks.start(work).add_done_callback(lambda _: working.release())
 
 
 def _park_all() -> None:
@@ -115,9 +120,8 @@ class _ExitHandler:
         if sys._getframe().f_back is None:
             try:
                 loop_end.end_idle_loops()
-                late_release.release_abandoned()
-                _release_all()
-            finally:  # it waits for the nodes and runs the program's callbacks, so Ctrl-C may interrupt it
+                _finish_all()
+            finally:  # it waits for the nodes, so Ctrl-C may interrupt it
                 _park_all()
 
 

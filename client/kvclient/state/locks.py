@@ -5,11 +5,25 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
-from weakref import WeakValueDictionary
+from contextvars import ContextVar
+from typing import Any, Final
+from weakref import WeakValueDictionary, ref
 
+from kvclient import tasks
 from kvclient.state.key_turns import KeyTurns
 from kvclient.state.stalls import Stalls
+
+_claims: Final[ContextVar[tuple[ref[Claim], ...]]] = ContextVar("the caller's locks", default=())
+
+
+class Claim:
+    """Marks the calling task or thread, and the tasks that it starts from now on, as having asked for a lock (R261).
+
+    The mark lasts as long as this object.
+    """
+
+    def __init__(self) -> None:
+        _claims.set((ref(self), *(each for each in _claims.get() if each() is not None)))
 
 
 class RenewalTimer:
@@ -17,12 +31,19 @@ class RenewalTimer:
 
     def __init__(self, stalls: Stalls) -> None:
         self.is_stopped = False
+        self.is_dropped = False
+        """Whether the program can no longer stop the renewals, so that the next one is the last."""
         self._stalls = stalls
         self._woken = asyncio.Event()
 
     def stop(self) -> None:
         """End the renewals."""
         self.is_stopped = True
+        self.wake()
+
+    def drop(self) -> None:
+        """Ask for a last renewal, after which the key expires."""
+        self.is_dropped = True
         self.wake()
 
     def wake(self) -> None:
@@ -64,8 +85,12 @@ class Locks:
         self._timers: dict[asyncio.Task[None], RenewalTimer] = {}
         self.queues: dict[tuple[str, str], Any] = {}
         """The `LockQueue` of each lock that this client waits for or holds, by store and key."""
-        self.held: dict[tuple[str, str, object], object] = {}
-        """Maps (store, key, holding task or thread) to the `Lease.lost` signal of each lock that this client holds."""
+        self.held: dict[tuple[str, str, object], Any] = {}
+        """The `Holder` of each lock that this client holds, by store, key and weakly referenced task or thread."""
+        self.claims: dict[object, Callable[[], bool]] = {}
+        """Maps the `Claim` of each lock that the program has not released to a test of whether it is still held."""
+        self.owned: set[object] = set()
+        """The `Ownership` of each lock and `keep_alive` key that the program has yet to release."""
         self.keys: WeakValueDictionary[bytes, KeyTurns] = WeakValueDictionary()
         """Maps each key that caused a conflict to the turns that this client's calls on that key then take.
 
@@ -76,25 +101,39 @@ class Locks:
         self.has_warned = False
         """True once the client has warned that a caller is waiting for a lock that it already holds."""
 
-    def track(self, task: asyncio.Task[None], timer: RenewalTimer) -> None:
-        """Track a task that renews a lease until `timer` is stopped, and then releases it."""
-        self.leases[task] = timer.stop
+    def is_held_by_caller(self) -> bool:
+        """Return whether the calling task or thread works under a lock of this client. Any thread may call this."""
+        tests = (self.claims.get(claim()) for claim in _claims.get())
+        return any(is_held is not None and is_held() for is_held in tests)
+
+    def track(self, task: asyncio.Task[None], timer: RenewalTimer, release: Callable[[], None]) -> None:
+        """Track a task that renews a lease with `timer`, until `release` is called."""
+        self.leases[task] = release
         self._timers[task] = timer
-        task.add_done_callback(self.leases.pop)
-        task.add_done_callback(self._timers.pop)
+        task.add_done_callback(self._forget, context=tasks.bare_context())
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        del self.leases[task], self._timers[task]
 
     def renew_all(self) -> None:
         """Start to renew every lease now, because a restore (R191) or a step of time (R234) may have ended it."""
         for timer in self._timers.values():
             timer.wake()
 
-    def has_leases(self) -> bool:
-        """Return whether a lease is being acquired, held or released."""
-        return bool(self.leases)
+    async def leave_queues(self) -> None:
+        """Leave all queues, and wait for that and for the releases that the program has begun. Release nothing else."""
+        for queue in self.queues.values():
+            queue.withdraw()
+        if ending := [task for task in self.leases if task not in self._timers or self._timers[task].is_stopped]:
+            await asyncio.wait(ending)
 
     async def release_all(self) -> None:
         """Release all leases, and wait until their tasks have finished."""
+        for release in self.leases.values():
+            release()
+        await self.until_ended()
+
+    async def until_ended(self) -> None:
+        """Wait until the current leases have been released, or have expired."""
         if self.leases:
-            for release in self.leases.values():
-                release()
             await asyncio.wait(self.leases)

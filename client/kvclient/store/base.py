@@ -105,7 +105,7 @@ class StoreBase(StoreHandle[V], GuessedMethods):
     def _listing(self, complete: bool | ReadPlan | None) -> ReadPlan:
         """Return the parameters of a scan or count with this argument. A prefix watch passes its own parameters."""
         self._defaults.follow_settings()
-        plans = self._defaults.plans
+        plans = self._defaults.read_plans()
         return complete if isinstance(complete, ReadPlan) else plan_listing(plans.level(), plans.read, complete)
 
     def _is_strong(self, operation: str, options: Mapping[str, Any]) -> bool:
@@ -114,7 +114,7 @@ class StoreBase(StoreHandle[V], GuessedMethods):
             return True
         if CALLS[operation].writes:
             return self._defaults.write_plan(options).strong
-        plan = self._defaults.plans.for_read(options.get("consistency"), options.get("r"))
+        plan = self._defaults.read_plan(operation, options)
         return bool(plan.strong) and not plan.is_session
 
     def _level(self, operation: str, options: Mapping[str, Any]) -> str:

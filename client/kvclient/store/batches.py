@@ -105,9 +105,11 @@ class BatchCalls(KeyCalls[V]):
         if is_session or is_cached or not self._may_bypass(KeyCalls.get):
             found = await each(listed, one)
         else:
+            if self._defaults.read_plans(consistency, r) is not self._defaults.plans:
+                consistency = "strong"  # later keys are sent from callbacks, which know nothing of the caller's lock
             found = await self._pipeline(
                 listed,
-                lambda key: self._defaults.get(key, consistency, r, next_timeout(), None, False),
+                lambda key: self._defaults.get(key, consistency, r, next_timeout(), max_age, False),
                 "get",
                 {"consistency": consistency, "r": r, "max_age": 0},
             )

@@ -20,6 +20,7 @@ from kvclient import runtime, tasks
 from kvclient.errors import InvalidRequest, KvError, LockNotAcquired
 from kvclient.item import Item, V
 from kvclient.ops.locks import lock
+from kvclient.ops.locks.holder import Holder
 from kvclient.ops.requests.call import StrongKeyWrite
 from kvclient.ops.requests.results import new_item
 from kvclient.ops.requests.retry import discard
@@ -170,27 +171,27 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
     ) -> Item[V] | FillLease | None:
         """Take the lock and begin to compute, or wait for its holder and read the key."""
         try:
-            lease = await self._try_lock(held, request)
+            own = await self._try_lock(held, request)
         except LockNotAcquired as refusal:
             holder = refusal.current
         else:
             turn.saw_computation = True
-            return await self._begin_computing(held, call, lease)
+            return await self._begin_computing(held, call, own)
         item = await self._wait_for_other(call, turn, until_s, self._until_released(request.key, holder))
         if item is None:  # the watch may have been outdated
             current = await self._plain().get(request.key, consistency="strong", max_age=0, timeout=request.timeout_s)
             turn.saw_computation = not _is_same_holder(holder, current)
         return item
 
-    async def _try_lock(self, held: AsyncExitStack, request: lock.LockRequest) -> lock.Lease:
+    async def _try_lock(self, held: AsyncExitStack, request: lock.LockRequest) -> Holder:
         """Take a lock until `held` ends. Raises LockNotAcquired at once if it has another holder."""
         hold = lock.hold(self._context, self._plain(), request._replace(wait_s=0.0, is_fenced=False))
         return await held.enter_async_context(hold)
 
-    async def _begin_computing(self, held: AsyncExitStack, call: Computation, lease: lock.Lease) -> Item[V] | FillLease:
+    async def _begin_computing(self, held: AsyncExitStack, call: Computation, holder: Holder) -> Item[V] | FillLease:
         name = self._defaults.row_name(call.key)
         timeout_s = self._defaults.timeout(call.timeout)
-        fill_lease = FillLease(self._context, self._seen, name, timeout_s, lambda: bool(lease.lost))
+        fill_lease = FillLease(self._context, self._seen, name, timeout_s, lambda: holder.loss._is_over)
         await held.enter_async_context(fill_lease.observed())
         item = await self._read_again(call)  # another caller may have just finished
         if (observer := self._context.hook.observer) is not None:

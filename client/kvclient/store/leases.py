@@ -6,13 +6,16 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
 from typing import Any
+from weakref import ref
 
 from kvclient import tasks
 from kvclient.errors import InvalidRequest
 from kvclient.item import V
 from kvclient.ops.locks import keep_alive, lock
 from kvclient.ops.locks.decorators import AsyncKeepAlive
-from kvclient.ops.locks.lock import Lease, LockRequest
+from kvclient.ops.locks.holder import Holder
+from kvclient.ops.locks.lease import Lease
+from kvclient.ops.locks.lock import LockRequest
 from kvclient.ops.locks.lock_handle import Lock, hints_at_options
 from kvclient.ops.locks.lock_queue import LockStore
 from kvclient.ops.requests.mutation import Mutation
@@ -23,10 +26,12 @@ from kvclient.options import (
     parse_ttl_s,
     seconds,
 )
+from kvclient.state.locks import Claim
 from kvclient.store.base import TOTAL_TIMEOUT_S_MAX, StoreBase
 from kvclient.wire.client_messages import (
     PUT,
 )
+from kvclient.wire.lock_keys import TOKENS
 from kvclient.wire.write_flags import KEEP_ALIVE
 
 
@@ -37,9 +42,10 @@ class LeaseCalls(StoreBase[V]):
     def lock(self, key: str, *, ttl: Seconds | str, wait: Seconds | None = None, value: Any = None) -> Lock:
         """Return a distributed lock, which only one caller in the whole cluster can hold at a time.
 
-        The client renews the lock in the background. If this process dies or stalls, the lock is released after `ttl`.
+        The client renews the lock in the background. If this process dies or stalls, the lock expires after `ttl`.
         Check `lease.lost` before each step that requires the lock, and pass `lease=` to `transact` or `atomically` to
-        write only while the lock is held.
+        write only while the lock is held. The holder's reads on this client are strong by default, so they show what
+        the previous holder has written.
 
         Example:
             async with kv.lock("locks/report", ttl=30, wait=60) as lease:
@@ -48,7 +54,7 @@ class LeaseCalls(StoreBase[V]):
 
         Args:
             key: The key that represents the lock. It must differ from the keys of the data that the lock protects.
-            ttl: Seconds after which the lock is released if its holder stalls, is cut off or dies.
+            ttl: Seconds after which the lock expires if its holder stalls, is cut off, or ends without a release.
             wait: Seconds to wait for the lock. None waits indefinitely. 0 tries once, without regard to other waiters.
             value: Identifies the holder. Other clients can read or watch `key`, whose value is `{"token": ...,
                 "holder": value}`.
@@ -59,6 +65,7 @@ class LeaseCalls(StoreBase[V]):
 
         Raises:
             LockNotAcquired: Another client held the lock for all of `wait`.
+            LockLost: The lock was lost before its block ended, and the program has not noticed that.
             EtagMismatch: `key` holds data that does not expire.
             InvalidRequest: An argument is invalid, `key` is the reserved key "lock-tokens", or the store holds CRDTs.
             KvError: The cluster was unavailable when `wait` ended, or rejected a request. If the lock was taken
@@ -69,14 +76,14 @@ class LeaseCalls(StoreBase[V]):
         is None and this task already holds it, the client warns once, and waits.
         """
         self._lock_request(key, ttl, wait, value)
-        return Lock(key, partial(self._lock, key, ttl, wait, value))
+        return Lock(key, partial(self._acquire, key, ttl, wait, value))
 
     def keep_alive(self, key: str, value: V, ttl: Seconds | str) -> AbstractAsyncContextManager[None]:
         """Make `key` exist while the block runs and this process lives: `async with kv.keep_alive("web/1", url, 10)`.
 
-        The client writes the key on entry and after every third of `ttl`, and deletes it on exit. If the key expires
-        during an outage, or another client deletes or changes it, the next write restores it. Unlike `lock`, this
-        excludes no other client, so give each process its own key.
+        The client writes the key on entry and after every third of `ttl`, and deletes it when the block ends. If the
+        key expires during an outage, or another client deletes or changes it, the next write restores it. Unlike
+        `lock`, this excludes no other client, so give each process its own key.
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
@@ -98,37 +105,45 @@ class LeaseCalls(StoreBase[V]):
             name, PUT, etag=KEEP_ALIVE, content=self._defaults.encode(value), ttl_ms=parse_ttl_ms(ttl_s), w=w
         )
         timeout_s = min(ttl_s, self._defaults.timeout_s)
-        return AsyncKeepAlive(partial(keep_alive.hold, self._context, self._seen, key, put, timeout_s))
+        return AsyncKeepAlive(partial(keep_alive.Block, self._context, self._seen, key, put, timeout_s))
 
-    @tasks.context_manager
-    async def _lock(
-        self, key: str, ttl: Seconds | str, wait: Seconds | None, value: Any, thread: object = None
-    ) -> AsyncIterator[Lease]:
-        """A context manager that holds the distributed lock `key` and yields its lease.
+    async def _acquire(
+        self,
+        key: str,
+        ttl: Seconds | str,
+        wait: Seconds | None,
+        value: Any,
+        claim: Claim,
+        thread: ref[Any] | None = None,
+    ) -> Lease:
+        """Acquire the distributed lock `key`, and return its lease.
 
         The current task owns the lock by default. The sync client passes `thread`, so that the calling thread owns it.
         """
-        hold = lock.hold(self._context, self._plain(), self._lock_request(key, ttl, wait, value, thread))
-        if (observer := self._context.hook.observer) is not None:
-            hold = observer.lock(self._defaults.row_name(key), hold, may_fail=wait is not None)
-        async with AsyncExitStack() as held:
-            with self._span("lock", key):
-                lease = await held.enter_async_context(hold)
-            yield lease
+        block = self._lock(self._lock_request(key, ttl, wait, value)._replace(thread=thread, claim=claim))
+        return Lease(await block.__aenter__(), block)
 
-    def _lock_request(
-        self, key: str, ttl: Seconds | str, wait: Seconds | None, value: Any, thread: object = None
-    ) -> LockRequest:
+    @tasks.context_manager
+    async def _lock(self, request: LockRequest) -> AsyncIterator[Holder]:
+        hold = lock.hold(self._context, self._plain(), request)
+        if (observer := self._context.hook.observer) is not None:
+            hold = observer.lock(self._defaults.row_name(request.key), hold, may_fail=request.wait_s is not None)
+        async with AsyncExitStack() as held:
+            with self._span("lock", request.key):
+                holder = await held.enter_async_context(hold)
+            yield holder
+
+    def _lock_request(self, key: str, ttl: Seconds | str, wait: Seconds | None, value: Any) -> LockRequest:
         self._defaults.row_name(key)
         if self.type != "value":
             raise InvalidRequest(
                 f"store {self._name!r} holds CRDTs and does not support locks: use a store of type 'value'"
             )
-        if key == lock.TOKENS:
+        if key == TOKENS:
             raise InvalidRequest(f"{key!r} is reserved for the fencing token counter: choose another lock name")
         ttl_s = parse_ttl_s(ttl, TOTAL_TIMEOUT_S_MAX)
         wait_s = None if wait is None else 0.0 if is_zero(wait) else seconds("wait", wait, TOTAL_TIMEOUT_S_MAX)
-        return LockRequest(key, value, ttl_s, min(ttl_s, self._defaults.timeout_s), wait_s, thread)
+        return LockRequest(key, value, ttl_s, min(ttl_s, self._defaults.timeout_s), wait_s)
 
     def _plain(self) -> LockStore:
         """Return a handle to the same store that reads and writes plain values, not instances of a `model`."""

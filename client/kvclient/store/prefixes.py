@@ -259,10 +259,11 @@ class PrefixCalls(BatchCalls[V]):
         return ReadPlan(strong=int(is_strong or waits_for_majority), r=plans.for_read(consistency, None).r)
 
     def _own_writes(self, timeout_s: float, complete: bool | None) -> OwnWrites:
-        plan = self._defaults.plans.read
+        plans = self._defaults.plans if complete is False else self._defaults.read_plans()
+        plan = plans.read
         settings = self._defaults.settings
         own = OwnWrites(self._context, self._seen, self._name, plan, timeout_s)
-        level = self._defaults.plans.level()
+        level = plans.level()
         # With W = N, one replica must show every write, but it may not have learned that its proposal is chosen (R215).
         # A write of a store with w = "majority" is instead acknowledged only once the replicas show it (R243).
         writes_to_all = settings.w == settings.replicas > 1 and not settings.w_is_majority

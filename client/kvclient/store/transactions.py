@@ -10,7 +10,7 @@ from kvclient.errors import InvalidRequest
 from kvclient.handle import StoreHandle
 from kvclient.item import Item, V
 from kvclient.operation_ids import OperationId
-from kvclient.ops.locks.lock import Lease
+from kvclient.ops.locks.lease import Lease
 from kvclient.ops.requests.batch import unique_keys
 from kvclient.ops.transactions import txn_request
 from kvclient.ops.transactions.atomically import Transaction, TxnRetryLoop, note_write, note_writes
@@ -292,10 +292,10 @@ class TransactionCalls(KeyCalls[V]):
             return None
         if not isinstance(lease, Lease):
             raise InvalidRequest(f"lease must come from `with kv.lock(...) as lease` or `acquire()`, not {lease!r:.80}")
-        store = cast("TransactionCalls[Any]", lease._store)
+        store = cast("TransactionCalls[Any]", lease._holder.store)
         if (cluster := store._context.router.table.cluster) != self._context.router.table.cluster:
             raise InvalidRequest(f"the lease belongs to the cluster {cluster!r:.80}: fence with `lease.token`")
-        return LeaseCondition(self._context, self._seen, lease, self._part((store.name, lease._key)).name)
+        return LeaseCondition(self._context, self._seen, lease, self._part((store.name, lease._holder.key)).name)
 
     def _part(self, label: Any, operations: Operations = ()) -> KeySteps:
         """Build a transaction's steps for one key, given as a string or as `(store, key)`. Raises InvalidRequest."""

@@ -4,7 +4,7 @@ After `os.fork`, the child has the parent's client but not its thread. On its fi
 own thread and connects to any node that the parent knew. It leaves the inherited sockets, operation ids and epoll or
 kqueue descriptor untouched, because the parent still uses them.
 
-An unreferenced client closes itself.
+An unreferenced client closes itself, once its locks have expired.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Shared:
                 if self._is_closed:
                     raise client_closed()
                 self._threads[process] = Thread(self._connecting_here())
-                weakref.finalize(self, self._threads[process].leave).atexit = False
+                weakref.finalize(self, self._threads[process].abandon).atexit = False
         if self._is_closed:  # `close` may have run before the thread was registered
             self._threads[process].leave()
         return self._threads[process]

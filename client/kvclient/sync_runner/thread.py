@@ -4,8 +4,7 @@
   only if it has to wait for something other than a prompt reply (decision 0012).
 - Timeouts are enforced on the loop, so the caller keeps waiting as long as the loop is responsive. It gives up only if
   the loop stays blocked or stopped for `HELD_S` seconds after the call's timeout.
-- Closing a client fails the calls in flight. No client keeps the process alive. At the exit, the locks that the main
-  thread still holds are released (R228).
+- Closing a client fails the calls in flight. No client keeps the process alive.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ import os
 import sys
 import threading
 from _thread import RLock
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from kvclient import runtime, tasks
@@ -50,15 +49,10 @@ class Thread:
         self._lock = RLock()
         self._new_lock = threads.native("_thread", "allocate_lock")
         self._current_thread: Callable[[], int] = threads.native("_thread", "get_ident")
-        self._is_stopped = self._has_ended = False
+        self.is_stopped = self._has_ended = False
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop
         self._loop_thread = 0
-        self._blocks: dict[AbstractAsyncContextManager[Any], bool] = {}
-        """The context managers that `hold` has entered, and for each whether the main thread did so.
-
-        A caller and the exit may both want to leave the same block. The one that removes the entry leaves the block.
-        """
         self._start()
 
         async def open_client(outage: Outage, wait_s: float) -> Kv:
@@ -80,7 +74,7 @@ class Thread:
         Until it suspends, `work` may touch only thread-safe state. It must send requests through `call.send`, and
         must await `ConnectionPool.enter_loop` before it uses anything else of asyncio.
         """
-        if self._is_stopped or self._current_thread() == self._loop_thread or sys.is_finalizing():
+        if self.is_stopped or self._current_thread() == self._loop_thread or sys.is_finalizing():
             return self.run(work)  # raises the reason
         context = contextvars.copy_context()  # both parts share it, so that a span can end where it began
         try:
@@ -96,13 +90,19 @@ class Thread:
             raise
         return self._wait(job, timeout or self._key_timeout_s, has_effect=has_effect)
 
-    def run(self, work: Coroutine[Any, Any, T], timeout: object = None, *, has_effect: bool = False) -> T:
-        """Run `work` on the loop and return its result. Interrupting the caller cancels the work.
+    def run(
+        self, work: Coroutine[Any, Any, T], timeout: object = None, *, has_effect: bool = False, cleanup_s: float = 0.0
+    ) -> T:
+        """Run `work` on the loop and return its result.
+
+        Interrupting the caller cancels the work. The caller then waits up to `cleanup_s` for the work to end.
 
         `timeout` is the time within which `work` should end by itself. If the loop is unresponsive after that, this
         raises OutcomeUnknown if `has_effect` is set, and DeadlineExceeded otherwise.
         """
-        return self._wait(self._submit(work, self.recorded_context()), timeout, has_effect=has_effect)
+        return self._wait(
+            self._submit(work, self.recorded_context()), timeout, has_effect=has_effect, cleanup_s=cleanup_s
+        )
 
     def recorded_context(self) -> contextvars.Context | None:
         """Return the context for a call that moves to another thread, or None if the client is not recorded."""
@@ -118,50 +118,10 @@ class Thread:
 
         return self.run(called())
 
-    @contextmanager
-    def hold(self, block: AbstractAsyncContextManager[T]) -> Iterator[T]:
-        """Enter and leave an async context manager on the loop."""
-        entered = self.run(_enter(block), has_effect=True)
-        self._blocks[block] = threading.current_thread() is threading.main_thread()
-        try:
-            yield entered
-        except GeneratorExit:
-            # The holder is garbage, so an error would only be printed. The client may have been closed, belong to
-            # the parent process, or have stopped with the interpreter.
-            with suppress(KvError):
-                self._leave_block(block)
-            raise
-        finally:
-            self._leave_block(block)
-
-    def _leave_block(self, block: AbstractAsyncContextManager[Any]) -> None:
-        if self._blocks.pop(block, None) is not None:
-            self.run(_leave(block), has_effect=True)
-
-    def _release_at_exit(self, on_end: Callable[[], None]) -> None:
-        """Start to leave the main thread's blocks. A daemon thread may still be working inside its own."""
-        of_main = [block for block, is_main in self._blocks.copy().items() if is_main]
-        if blocks := [block for block in of_main if self._blocks.pop(block, None) is not None]:
-            with suppress(NotConnected):  # another thread is closing the client, which releases them
-                self._submit(self._leave_while_reachable(blocks, on_end), None)
-                return
-        on_end()
-
-    async def _leave_while_reachable(
-        self, blocks: list[AbstractAsyncContextManager[Any]], on_end: Callable[[], None]
-    ) -> None:
-        # Without any node, each release would wait for its whole timeout, in case a node returns.
-        waits = [tasks.start(self._leave_blocks(blocks)), tasks.start(self.kv._pool.until_unreachable())]
-        try:
-            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            on_end()
-
-    async def _leave_blocks(self, blocks: list[AbstractAsyncContextManager[Any]]) -> None:
-        queues = list(self.kv._context.locks.queues.values())
-        await asyncio.gather(*map(_leave, blocks), return_exceptions=True)
-        for queue in queues:  # otherwise the next waiter would wait until this client's place has expired
-            await queue.until_left()
+    def _exit_work(self) -> Coroutine[Any, Any, None] | None:
+        """Return what the exit waits for: a daemon thread may be in a lock's queue, which would stall later waiters."""
+        kv = self.connection.client
+        return _leave_queues(kv) if kv is not None and kv._context.locks.leases else None
 
     def stop(self) -> None:
         """Close the client, and wait up to `CLOSE_S` for pending calls and the thread to end. Idempotent."""
@@ -181,12 +141,25 @@ class Thread:
         if sys.is_finalizing() or self.process != os.getpid():
             return  # the thread is not running, or belongs to the parent process
         with self._lock:
-            was_stopped, self._is_stopped = self._is_stopped, True
+            was_stopped, self.is_stopped = self.is_stopped, True
         if not was_stopped:
-            self._loop.call_soon_threadsafe(self._begin_end)
+            self._loop.call_soon_threadsafe(lambda: self._begin(self._end()))
 
-    def _begin_end(self) -> None:
-        self._ending = self._loop.create_task(self._end())
+    def abandon(self) -> None:
+        """Like `leave`, for a client that is garbage. It first lets its locks expire, which closing would release."""
+
+        async def leave_later(kv: Kv) -> None:
+            await kv._context.locks.until_ended()
+            self.leave()
+
+        kv = self.connection.client
+        if kv is None or not kv._context.locks.leases:
+            self.leave()
+        elif not sys.is_finalizing() and self.process == os.getpid():
+            self._post(lambda: self._begin(leave_later(kv)))
+
+    def _begin(self, ending: Coroutine[Any, Any, None]) -> None:
+        self._ending = self._loop.create_task(ending)
 
     def _start(self) -> None:
         """Start an operating system thread, and wait until it has created its loop. Raises NotConnected."""
@@ -213,7 +186,7 @@ class Thread:
             self._check_caller()
             job = Job(work, context, threads.Signal(self._new_lock))
             with self._lock:
-                if self._is_stopped:
+                if self.is_stopped:
                     raise client_closed()
                 self._loop.call_soon_threadsafe(job.start)
         except KvError:
@@ -234,7 +207,7 @@ class Thread:
         if sys.is_finalizing():
             raise NotConnected("the interpreter is shutting down and the client's thread has stopped: call it earlier")
 
-    def _wait(self, job: Job[T], timeout: object, *, has_effect: bool) -> T:
+    def _wait(self, job: Job[T], timeout: object, *, has_effect: bool, cleanup_s: float = 0.0) -> T:
         wait_s = timeout if isinstance(timeout, int | float) and 0 < timeout < threading.TIMEOUT_MAX else DEFAULT_WAIT_S
         try:
             while not job.ended.wait(wait_s) and not self._has_ended:
@@ -245,6 +218,8 @@ class Thread:
                 wait_s = HELD_S
         except BaseException:
             self._post(job.cancel)
+            if cleanup_s:
+                job.ended.wait(cleanup_s)
             raise
         return job.result()
 
@@ -273,7 +248,7 @@ class Thread:
         finally:
             started.set()
         asyncio.set_event_loop(self._loop)
-        with parked_at_exit(self._loop, self._release_at_exit):
+        with parked_at_exit(self._loop, self._exit_work):
             try:
                 self._loop.run_forever()
             finally:
@@ -281,9 +256,7 @@ class Thread:
                 self._loop_thread, self._has_ended = 0, True  # the system may give the id to another thread
 
 
-async def _enter(block: AbstractAsyncContextManager[T]) -> T:
-    return await block.__aenter__()
-
-
-async def _leave(block: AbstractAsyncContextManager[Any]) -> None:
-    await block.__aexit__(None, None, None)
+async def _leave_queues(kv: Kv) -> None:
+    # Without any node, each request would wait for its whole timeout, in case a node returns.
+    waits = [tasks.start(kv._context.locks.leave_queues()), tasks.start(kv._pool.until_unreachable())]
+    await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)

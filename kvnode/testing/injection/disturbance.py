@@ -12,11 +12,11 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from kvclient import DeadlineExceeded, KvError, Lease, NotConnected, OperationId, OutcomeUnknown, QuorumUnreachable
+from kvclient import DeadlineExceeded, KvError, NotConnected, OperationId, OutcomeUnknown, QuorumUnreachable
+from kvclient.ops.locks.holder import Holder
 from kvclient.ops.requests.context import ClientContext
 from kvclient.recording import Step
 from kvnode.faults.call_faults import CallFaults
@@ -56,7 +56,7 @@ class Disturbance:
     context: ClientContext
     kind: Kind
     call: SiteCall
-    lease: Lease | None
+    holder: Holder | None
 
     @property
     def hides_outcome(self) -> bool:
@@ -84,8 +84,8 @@ class Disturbance:
                 self.put_back()
                 raise
             raise self.noted(error)
-        if self.kind == "lost lock" and self.lease is not None:
-            _take_away(self.lease)
+        if self.kind == "lost lock" and self.holder is not None:
+            _take_away(self.holder)
         await self._pause(timeout_s)
         return await step()
 
@@ -114,13 +114,8 @@ class Disturbance:
         await asyncio.sleep(min(longest_s, timeout_s * DELAY_SHARE_MAX) * self.faults.rng.uniform(0.5, 1))
 
 
-def _take_away(lease: Lease) -> None:
+def _take_away(holder: Holder) -> None:
     """End a lease as if it had expired. Its holder can know of that before another client gets the lock (R81)."""
-    lease.lost._is_over = True
-    lease._observer()
-    loop = lease.taken.get_loop()
-    if loop is asyncio._get_running_loop():
-        lease.give_back()
-    else:
-        with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(lease.give_back)
+    holder.loss._end()
+    holder.observer()
+    holder.give_back()

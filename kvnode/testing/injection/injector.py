@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary
 from kvclient import EtagMismatch, Item, Kv, KvError, Lease, NotConnected, OperationId, OutcomeUnknown, Store, tasks
 from kvclient.call_kinds import CALLS, Shape
 from kvclient.operation_ids import parse_operation_id
+from kvclient.ops.locks.holder import Holder
 from kvclient.ops.requests import results
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.strong_write import mutate
@@ -69,7 +70,7 @@ class _Request:
 
 _requests: Final[WeakKeyDictionary[current_request.Request, _Request]] = WeakKeyDictionary()
 _outer: Final[ContextVar[_Outer | None]] = ContextVar("the program's call", default=None)
-_leases: Final[dict[Lease, tuple[int, CallFaults]]] = {}
+_leases: Final[dict[Holder, tuple[int, CallFaults]]] = {}
 """The locks of this process, each with the thread or task that holds it."""
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_leases.clear)  # the parent renews them, so a child cannot take them away
@@ -155,7 +156,7 @@ class Injector(ObserverWrapper):
         if faults is None or origin.is_lock or not origin.site:
             return None
         held = (each for each, (holder, of) in _leases.copy().items() if of is faults and holder in origin.callers)
-        lease = next((each for each in held if not each.lost), None)
+        lease = next((each for each in held if each.is_in_use), None)
         if lease is not None and "lost reply" in possible:
             possible = (*possible, "lost lock")
         call = _site_call(faults, method, origin, key)
@@ -223,7 +224,7 @@ class Injector(ObserverWrapper):
             max_age = store._defaults.max_age_s if options.get("max_age") is None else options["max_age"]
             return () if method == "get" and max_age else _READ  # an answer from the cache cannot fail
         operation_id = options.get("operation_id")
-        if isinstance(lease := options.get("lease"), Lease) and lease.lost:
+        if isinstance(lease := options.get("lease"), Lease) and lease.lost._is_over:
             return ()  # the client reports the loss, whatever else goes wrong
         # "Not applied" would speak for all calls under the id, so it needs an id that was certainly never sent.
         if isinstance(operation_id, OperationId) and method != "update":
@@ -314,18 +315,18 @@ class Injector(ObserverWrapper):
 
     @tasks.context_manager
     async def lock(
-        self, name: bytes, hold: AbstractAsyncContextManager[Lease], *, may_fail: bool
-    ) -> AsyncIterator[Lease]:
+        self, name: bytes, hold: AbstractAsyncContextManager[Holder], *, may_fail: bool
+    ) -> AsyncIterator[Holder]:
         """Hold a lock, which its holder's writes may lose."""
         origin = callers.full_origin()
         if may_fail and (fault := self.draw("lock", origin, ["refusal"])):
             raise fault.refusal(needs_quorum=False)
-        async with self.inner.lock(name, hold, may_fail=may_fail) as lease:
-            _leases[lease] = origin.callers[0], self.blocks[-1]
+        async with self.inner.lock(name, hold, may_fail=may_fail) as holder:
+            _leases[holder] = origin.callers[0], self.blocks[-1]
             try:
-                yield lease
+                yield holder
             finally:
-                _leases.pop(lease, None)
+                _leases.pop(holder, None)
 
     def transaction(self, lease: Lease | None, timeout_s: float) -> TransactionObserver:
         """Disturb an `atomically` or a `snapshot`."""
@@ -388,7 +389,7 @@ class _Transaction:
         self._has_read = False
 
     def _draw(self, method: str, possible: Sequence[Kind]) -> Disturbance | None:
-        if self._lease is not None and self._lease.lost:  # the client reports the loss, whatever else goes wrong
+        if self._lease is not None and self._lease.lost._is_over:  # the client reports the loss in any case
             return None
         return self._injector.draw(method, callers.full_origin(), possible)
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvclient import InvalidRequest, KvError
+from kvclient import InvalidRequest, KvError, LockLost
 from kvnode.tools.admin import output
 from kvnode.tools.cli import base
 from kvnode.tools.cli.options import ClusterOptions, Duration, store_options
@@ -82,7 +82,7 @@ def lock(
     COMMAND receives a fencing token in KVNODE_LOCK_TOKEN. The token is greater than that of every earlier holder, so
     other systems can use it to reject writes from a stale holder.
     """
-    from kvnode.tools.admin.watchdog import restore_locale
+    from kvnode.tools.admin.watchdog import LOST, restore_locale
 
     restore_locale()
     holder = value or f"{socket.gethostname()}:{os.getpid()}"
@@ -93,12 +93,16 @@ def lock(
         if wait is None and enclosing:
             await _check_not_nested(store, name, enclosing)
         signals = _Signals()
-        with suppress(asyncio.CancelledError):
+        try:
             async with store.lock(name, ttl=ttl, wait=wait, value=holder) as lease:
                 held = " ".join((*enclosing, _describe(store, name, lease.token, holder)))
                 environment = {**os.environ, TOKEN_VARIABLE: str(lease.token), HELD_VARIABLE: held}
                 return await _run(command, environment, umask, lease, ttl, signals)
-        return 128 + signals.received
+        except asyncio.CancelledError:
+            return 128 + signals.received
+        except LockLost:  # the command has ended before a renewal could find that out
+            output.notice(f"the lock {name!r:.80} was lost while {command[0]} ran, so another holder may have run too")
+            return LOST
 
     sys.exit(cluster.use(work, writes=True, wait_s=wait if wait is None or wait > 0 else 0))
 

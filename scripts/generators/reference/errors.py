@@ -16,6 +16,7 @@ REMEDIES = {
     "EtagMismatch": "Read the key again, or use [`update`](python.md#storeupdate), which retries.",
     "InternalError": "Report it with the traceback from the node's log.",
     "InvalidRequest": "Correct the argument that the message names; see [Limits](limits.md).",
+    "LockLost": "Check what the block has changed, and [fence its writes](../how-to/use-locks.md#fence-your-writes).",
     "LockNotAcquired": "Wait longer, or stop the holder.",
     "NotConnected": "Look up the message in [Troubleshoot](../how-to/troubleshoot.md).",
     "OperationRefused": "Check the key's value, or split it over several keys.",
@@ -34,7 +35,8 @@ def page() -> Iterator[str]:
     yield (
         "Every error of the client is a [`KvError`](#kverror). **After every error except `OutcomeUnknown`, a "
         "single write or a transaction was not applied.** A batch may have changed some keys; see its error's "
-        "`outcome`. The client has already retried where that is safe, until the call's timeout."
+        "`outcome`. `LockLost` comes after its block has run. "
+        "The client has already retried where that is safe, until the call's timeout."
     )
     yield table(("Error", "Remedy"), ((f"[`{name}`](#{name.lower()})", REMEDIES[name]) for name in names))
     for name in ("KvError", *names):

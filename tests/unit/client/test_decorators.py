@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import sys
 import types
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial, wraps
@@ -32,6 +33,18 @@ def callable_object(function):
 
 def wrapped(function):
     return wraps(function)(lambda: function())
+
+
+def unmarked(function, finish=lambda result: result):
+    """Wrap `function` without `functools.wraps`."""
+    return lambda: finish(function())
+
+
+def unmarked_async(function):
+    async def wrapper():
+        return function()
+
+    return wrapper
 
 
 def wrapped_async(function):
@@ -74,6 +87,10 @@ WRAPPED_GENERATORS = [
     *(wrap(function) for wrap in WRAPPERS for function in (generator, async_generator)),
     contextmanager(generator),
     asynccontextmanager(async_generator),
+    *(unmarked(function) for function in (generator, async_generator, contextmanager(generator))),
+    callable_object(unmarked(generator)),
+    unmarked(generator, partial(map, str)),
+    unmarked(unmarked(generator), lambda rows: (row for row in rows)),
 ]
 
 
@@ -106,8 +123,9 @@ def test_the_blocking_client_refuses_a_function_whose_body_runs_later(blocking, 
 def test_the_blocking_client_refuses_the_result_of_a_wrapper_that_has_not_run_its_body(blocking, hold):
     for function in (*WRAPPED_GENERATORS, wrapped(coroutine), Proxy(coroutine), lambda: coroutine()):
         decorated = hold(blocking)(function)
-        with pytest.raises(kvclient.InvalidRequest, match="only after the key is released"):
+        with pytest.raises(kvclient.InvalidRequest, match="only after the key is released") as refused:
             decorated()
+        assert refused.value.outcome == "unknown"  # the wrapper has run
     assert not blocking.exists("k")
 
 
@@ -143,9 +161,28 @@ def test_the_blocking_client_protects_each_function_that_has_ended_when_it_retur
         Proxy(is_held_async, asyncio.run),
         Proxy(each_is_held, list),
         lambda: (each for each in is_held()),  # it prepares its generator under the lock
+        unmarked(each_is_held, list),
+        unmarked(each_is_held, lambda rows: iter(list(rows))),
     ):
         assert list(hold(blocking)(function)()) == [True]
     assert not blocking.exists("k")
+
+
+def test_a_decorated_function_may_return_a_listing(blocking, hold):
+    blocking.put("user/ada", 1)
+    for function in (lambda: blocking.scan("user/"), lambda: (item for item in blocking.scan("user/"))):
+        assert [item.key for item in hold(blocking)(function)()] == ["user/ada"]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs inspect.markcoroutinefunction")
+def test_a_blocking_wrapper_is_accepted_although_it_has_copied_the_mark_of_a_coroutine_function(blocking, hold):
+    @inspect.markcoroutinefunction
+    async def is_held(*_):
+        return blocking.exists("k")
+
+    run = wraps(is_held)(lambda *_: asyncio.run(is_held()))
+    assert hold(blocking)(run)() is True
+    assert (blocking.atomically(run), blocking.get_or_compute("computed", run).value) == (False, False)
 
 
 def test_a_decorated_function_keeps_its_signature_and_its_errors(blocking, hold):
@@ -185,7 +222,8 @@ async def test_the_async_client_refuses_a_function_whose_body_runs_later(client,
         for disguise in EVIDENT:
             with pytest.raises(kvclient.InvalidRequest, match="write `async with kv"):
                 hold(client)(disguise(function))
-    for function in (*WRAPPED_GENERATORS, *map(wrapped_async, (coroutine, generator, async_generator))):
+    bodies = coroutine, generator, async_generator
+    for function in (*WRAPPED_GENERATORS, *(wrap(body) for wrap in (wrapped_async, unmarked_async) for body in bodies)):
         decorated = hold(client)(function)
         with pytest.raises(kvclient.InvalidRequest, match="write `async with kv"):
             await decorated()

@@ -1,4 +1,4 @@
-"""A client with nothing to release closes its sockets without running its loop again (R228)."""
+"""A client closes its sockets without running its loop again (R228)."""
 
 import asyncio
 import gc

@@ -58,7 +58,8 @@ async def forgets_await(tx: Any) -> Any:
     [generator, async_generator, writes_first, lambda tx: coroutine(tx), lambda tx: map(tx.delete, "ab")],
 )
 async def test_a_sync_transaction_function_that_returns_its_work_is_refused(blocking: Any, function: Any) -> None:
-    with pytest.raises(InvalidRequest, match="whose code has not run"):
+    reason = "takes a plain function" if function is async_generator else "whose code has not run"
+    with pytest.raises(InvalidRequest, match=reason):
         await asyncio.to_thread(blocking.atomically, function)
     assert await asyncio.to_thread(blocking.get, "seat") is None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 from simulation.small import inside, serving
@@ -88,10 +89,11 @@ async def test_a_timeout_with_another_cause_does_not_name_an_earlier_stall(world
 @pytest.mark.parametrize("stall_s", [1, 7])
 @inside(serving)
 async def test_a_lost_lock_and_an_expired_heartbeat_are_logged_once(world, caplog, stall_s, rest_s):
-    async with kvclient.connect(world.addresses) as kv, kv.lock("job", ttl=6), kv.keep_alive("me", 1, ttl=6):
-        await asyncio.sleep(1.8)
-        await block(stall_s)
-        await asyncio.sleep(rest_s)
+    with pytest.raises(kvclient.LockLost) if stall_s > 6 else nullcontext():
+        async with kvclient.connect(world.addresses) as kv, kv.lock("job", ttl=6), kv.keep_alive("me", 1, ttl=6):
+            await asyncio.sleep(1.8)
+            await block(stall_s)
+            await asyncio.sleep(rest_s)
     losses = [
         "keep_alive could not refresh 'me' before it expired",
         "the lock 'job' in store 'default' was lost (ttl=6)",

@@ -108,12 +108,9 @@ async def abandoned():
 """
 ACQUIRE = "loop = asyncio.new_event_loop(); loop.run_until_complete(acquire())\n"
 INTERRUPTED_EXIT = """
-import asyncio, signal
-lock = kvclient.connect(sys.argv[1], lazy=True, timeout=30).lock("lock", ttl=600)
-loop = asyncio.new_event_loop()
-loop.run_until_complete(lock.acquire())
+import signal
 signal.signal(signal.SIGINT, signal.default_int_handler)
-loop.call_soon(signal.raise_signal, signal.SIGINT)  # the loop next runs in the exit handler
+kvclient.shutdown.process_exit._finish_all = lambda: signal.raise_signal(signal.SIGINT)
 """
 IN_THREAD = f"thread = threading.Thread(target=exec, args=({ACQUIRE!r}, globals())); thread.start(); thread.join()"
 
@@ -140,17 +137,12 @@ kv = kvclient.connect(sys.argv[1].replace("127.0.0.1", "localhost"), lazy=True, 
 loop.run_until_complete((lock := kv.lock("lock", ttl=600)).acquire())
 loop.call_soon(os._exit, 3)
 """
-CHILD_EXITS = """
-type(loop).close(loop)
-if child := os.fork():
-    os._exit(os.waitpid(child, 0)[1])
-"""
 HOLDER = """
 import atexit, os, sys, threading
 atexit.register(lambda: at_exit())  # it runs after the client's handler
 at_exit = lambda: None
 import kvclient.sync
-kvclient.shutdown.process_exit.RELEASE_S = 90  # a busy machine must not end the release
+kvclient.shutdown.process_exit.LEAVE_S = 90  # a busy machine must not end the wait
 kv = kvclient.sync.connect(sys.argv[1], consistency="strong", timeout=30)
 lock = kv.lock("lock", ttl=600)
 """
@@ -171,26 +163,43 @@ inside.wait()
 closed = kvclient.sync.connect(sys.argv[1], timeout=30)
 (of_closed := closed.lock("closed", ttl=600)).acquire()
 closed.close()
-kv.lock("dropped", ttl=600).acquire()
-print(kv.exists("dropped"))
+def rows():
+    with kv.lock("generator", ttl=600):
+        yield
+next(suspended := rows())
+class Last:
+    def __del__(self, lock=lock): lock.release()
+last = Last()
 """
 HOLDER_FORKS = """
-lock.acquire()
-if child := os.fork():
-    os.waitpid(child, 0)
-    print(kv.exists("lock"))
-else:
-    (own := kv.lock("child", ttl=600)).acquire()
+with lock:
+    if child := os.fork():
+        print(os.waitpid(child, 0)[1], kv.exists("lock"))
+    else:
+        sys.exit()
 """
-INTERRUPTED_JOIN = """
-import signal
-signal.signal(signal.SIGINT, signal.default_int_handler)
-lock.acquire()
-threading.Thread(target=threading.Event().wait).start()
-threading._register_atexit(signal.raise_signal, signal.SIGINT)  # Ctrl-C, as the exit starts to wait for threads
+WAITS = """
+import signal, time
+from kvclient.wire.lock_keys import queue_key
+other = kvclient.sync.connect(sys.argv[1], consistency="strong", timeout=30)
+lease = other.lock("lock", ttl=600).acquire()
+def until_queued():
+    while not other.exists(queue_key("lock")):
+        time.sleep(0.01)
 """
+WAITERS = {
+    "daemon thread": "threading.Thread(target=lock.acquire, daemon=True).start(); until_queued()",
+    "interrupted": """
+signal.signal(signal.SIGUSR1, lambda *_: sys.exit())
+main = threading.get_ident()
+threading.Thread(target=lambda: (until_queued(), signal.pthread_kill(main, signal.SIGUSR1))).start()
+try: lock.acquire()
+finally: os._exit(0)  # as a worker of multiprocessing does
+""",
+}
 GREENLET_AT_THE_END = """
 import gevent
+kv.put(kvclient.wire.lock_keys.queue_key("lock"), [[1, "0123456789abcdef"]])  # a waiter that has died
 lock.acquire()
 at_exit = lambda: gevent.spawn(os._exit, 3)
 """
@@ -199,16 +208,15 @@ kv.put(kvclient.wire.lock_keys.queue_key("lock"), [[1, "0123456789abcdef"]])  # 
 lock.acquire()
 """
 HOLDS_WITHOUT_A_CLUSTER = """
-kvclient.shutdown.process_exit.RELEASE_S = 0.1
+kvclient.shutdown.process_exit.LEAVE_S = 0.1
 import time
 from kvclient.shutdown import process_exit
-def park_late(park=process_exit._park_all):  # a slow machine needs more than RELEASE_S to send the release
+def park_late(park=process_exit._park_all):  # a slow machine needs more than LEAVE_S to send the request
     while not os.path.exists({arrived!r}):
         time.sleep(0.01)
     park()
 process_exit._park_all = park_late
 lock = kv.store("default", timeout=60).lock("lock", ttl=600)
-lock.acquire()
 """
 HOLDS_UNTIL_TOLD = f"""
 lock = kv.store("default", timeout=60).lock("lock", ttl=600)
@@ -238,7 +246,7 @@ def exit_without(nodes, served):
             holder.stdout.readline()
             for node in nodes:
                 asyncio.run_coroutine_threadsafe(node.stop(), served.loop).result()
-            _, errors = holder.communicate(timeout=30)  # less than the timeout of the release
+            _, errors = holder.communicate(timeout=30)  # less than the timeout of a request
         finally:
             holder.kill()
     return holder.returncode, errors
@@ -285,12 +293,12 @@ def test_the_exit_waits_for_a_backends_async_call_that_has_started(served):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("module", ["asyncio", "uvloop"])
-def test_a_loop_that_is_never_closed_releases_its_locks_after_the_exit_handlers(served, module):
+def test_a_loop_that_is_never_closed_works_in_the_exit_handlers_and_releases_nothing(served, module):
     """R228."""
     ended = run(OPEN_LOOP + ACQUIRE.replace("asyncio", module), served)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "True\n", "")
     with kvclient.sync.connect(served.nodes[0].address, consistency="strong", timeout=30) as kv:
-        assert kv.get("lock") is None
+        assert kv.exists("lock")
 
 
 @pytest.mark.slow
@@ -304,7 +312,7 @@ def test_the_exit_does_not_run_a_loop_that_may_still_be_in_use(served, code):
 
 
 @pytest.mark.slow
-def test_an_interrupt_while_the_exit_closes_a_client_does_not_crash_the_process(served):
+def test_an_interrupt_of_the_exits_wait_does_not_crash_the_process(served):
     ended = run(PROGRAM.format(CONNECT + INTERRUPTED_EXIT), served)
     assert "KeyboardInterrupt" in ended.stderr
     assert ended.returncode == 0
@@ -321,54 +329,48 @@ def test_the_exit_leaves_a_loop_without_locks_to_its_owner(served, module, last_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("module", ["asyncio", "uvloop"])
-def test_the_exit_releases_the_lock_of_a_loop_whose_close_was_registered_early(served, module):
+def test_the_exit_quietly_leaves_the_lock_of_a_loop_whose_close_was_registered_early(served, module):
     """R228."""
     ended = run(REGISTERED_CLOSE.format(module=module), served)
-    assert (ended.returncode, ended.stderr) == (0, "")
-    with kvclient.sync.connect(served.nodes[0].address, consistency="strong", timeout=30) as kv:
-        assert kv.get("lock") is None
-
-
-@pytest.mark.slow
-def test_the_exit_of_a_forked_child_leaves_the_lock_of_a_closed_loop(served):
-    """R228."""
-    ended = run(REGISTERED_CLOSE.format(module="asyncio") + CHILD_EXITS, served)
     assert (ended.returncode, ended.stderr) == (0, "")
     with kvclient.sync.connect(served.nodes[0].address, consistency="strong", timeout=30) as kv:
         assert kv.exists("lock")
 
 
 @pytest.mark.slow
-def test_the_exit_quietly_releases_the_main_threads_keys_after_handlers_and_threads(served):
+def test_the_exit_is_quiet_and_releases_nothing(served):
     """R228."""
     ended = run(HOLDER + HOLDS_TO_THE_END, served)
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "False\nTrue\nTrue\n", "")
-    assert keys(served) == ["daemon"]
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "True\nTrue\n", "")
+    assert keys(served) == ["alive", "daemon", "generator", "lock"]
 
 
 @pytest.mark.slow
-def test_the_exit_of_a_forked_child_releases_only_its_own_blocking_locks(served):
+def test_a_forked_child_that_exits_inside_its_parents_block_releases_nothing(served):
     """R228."""
     ended = run(HOLDER + HOLDER_FORKS, served)
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "True\n", "")
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "0 True\n", "")
     assert keys(served) == []
 
 
 @pytest.mark.slow
-def test_an_exit_that_has_stopped_waiting_for_a_thread_leaves_the_main_threads_lock(served):
+@pytest.mark.parametrize("waiter", WAITERS)
+def test_a_process_that_ends_while_it_waits_leaves_the_queue(served, waiter):
     """R228."""
-    ended = run(HOLDER + INTERRUPTED_JOIN, served)
-    assert "KeyboardInterrupt" in ended.stderr
+    # The scripted cluster would break the connection of a watch that has nothing to report.
+    served.everywhere(lambda message: "hold" if type(message) in (m.Watch, m.CancelWatch) else None)
+    ended = run(HOLDER + WAITS + WAITERS[waiter], served)
+    assert (ended.returncode, ended.stderr) == (0, "")
     assert keys(served) == ["lock"]
 
 
 @pytest.mark.extras
-def test_the_release_at_the_exit_lets_no_greenlet_run(served):
+def test_the_wait_at_the_exit_lets_no_greenlet_run(served):
     """R228."""
     pytest.importorskip("gevent")
     ended = run("from gevent import monkey; monkey.patch_all()" + HOLDER + GREENLET_AT_THE_END, served)
     assert (ended.returncode, ended.stderr) == (0, "")
-    assert keys(served) == []
+    assert keys(served) == ["lock"]
 
 
 @pytest.mark.slow
@@ -376,11 +378,11 @@ def test_the_exit_leaves_the_queue_of_a_lock(served):
     """R228."""
     ended = run(HOLDER + HOLDS_AFTER_WAITING, served)
     assert (ended.returncode, ended.stderr) == (0, "")
-    assert keys(served) == []
+    assert keys(served) == ["lock"]
 
 
 @pytest.mark.slow
-def test_the_exit_gives_up_if_the_cluster_does_not_answer_a_release(served, tmp_path):
+def test_the_exit_gives_up_if_the_cluster_does_not_answer(served, tmp_path):
     """R228."""
     arrived = tmp_path / "arrived"
 
@@ -391,7 +393,7 @@ def test_the_exit_gives_up_if_the_cluster_does_not_answer_a_release(served, tmp_
         return None
 
     served.everywhere(hold_deletes)
-    ended = run(HOLDER + HOLDS_WITHOUT_A_CLUSTER.format(arrived=str(arrived)), served)
+    ended = run(HOLDER + HOLDS_WITHOUT_A_CLUSTER.format(arrived=str(arrived)) + HOLDS_AFTER_WAITING, served)
     assert (ended.returncode, ended.stderr) == (0, "")
     assert arrived.exists()
 
@@ -403,10 +405,10 @@ def test_the_exit_does_not_wait_for_a_cluster_that_refuses_connections(served):
 
 
 @pytest.mark.slow
-def test_the_exit_releases_a_lock_and_leaves_its_queue_while_one_node_refuses_connections(served):
+def test_the_exit_leaves_a_queue_while_one_node_refuses_connections(served):
     """R228."""
     assert exit_without(served.nodes[1:2], served) == (0, b"")
-    assert keys(served) == []
+    assert keys(served) == ["lock"]
 
 
 def test_the_loop_of_a_closed_client_is_forgotten(served):

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import sys
+import weakref
 from contextlib import AsyncExitStack
 
 import pytest
@@ -14,7 +15,9 @@ from unit.client.every_call import CALLS, KEYS, both, hold
 
 import kvclient
 import kvclient.sync
-from kvclient.shutdown import held_keys, loop_end
+from kvclient.shutdown import loop_end
+from kvclient.wire import client_messages as m
+from kvclient.wire.lock_keys import queue_key
 from kvnode import config
 from kvnode.testing.simulated import Simulator
 
@@ -102,7 +105,7 @@ def test_open_clients_close_with_their_loop_after_the_programs_generators(served
 
     clients, *_ = run(main())
     assert [kv._pool.is_closed for kv in clients] == [True, True]
-    assert remaining_keys(served) == {"saved"}
+    assert remaining_keys(served) == {"saved", "lock"}
 
 
 def wrapping_factory(loop, work, **options):
@@ -150,9 +153,9 @@ async def hold_both(served, lazy=False):
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 @pytest.mark.parametrize("lazy", [False, True])
-def test_a_lock_that_is_still_held_is_released_without_an_error(served, run, lazy, caplog):
+def test_the_end_of_a_loop_releases_nothing_and_logs_nothing(served, run, lazy, caplog):
     run(hold_both(served, lazy))
-    assert remaining_keys(served) == set()
+    assert remaining_keys(served) == {"lock", "alive"}
     assert caplog.messages == []
 
 
@@ -162,16 +165,61 @@ def test_a_loop_with_eager_tasks_closes_its_clients(served):
         asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
         return await hold_both(served)
 
-    asyncio.run(main())
-    assert remaining_keys(served) == set()
+    kv, _held = asyncio.run(main())
+    assert kv._pool.is_closed
 
 
-def test_a_lock_that_is_garbage_collected_is_released(served):
+def test_a_lazy_client_releases_a_lock_of_a_closed_loop_on_another_one(served):
+    lease = asyncio.run(
+        kvclient.connect(served.nodes[0].address, lazy=True, timeout=30).lock("lock", ttl=600).acquire()
+    )
+    assert (remaining_keys(served), bool(lease.lost)) == ({"lock"}, False)
+    asyncio.run(lease.release())
+    assert (remaining_keys(served), bool(lease.lost)) == (set(), True)
+
+
+async def test_a_forked_child_cannot_release_its_parents_lock(kv, monkeypatch):
+    async with kv.lock("lock", ttl=600) as lease:
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "getpid", lambda: 0)
+            with pytest.raises(kvclient.NotConnected, match="parent process"):
+                await lease.release()
+        assert not lease.lost
+
+
+def test_the_end_of_asyncio_run_lets_a_release_finish(served):
+    async def work(kv, leaving):
+        async with kv.lock("lock", ttl=600):
+            leaving.set_result(None)
+
     async def main():
-        async with kvclient.connect(served.nodes[0].address, timeout=30) as kv:
-            lease = await kv.lock("lock", ttl=600).acquire()
-            async with asyncio.timeout(30):
-                await lease.lost
+        kv = await kvclient.connect(served.nodes[0].address, timeout=30)
+        await kv.put(queue_key("lock"), [[1, "0123456789abcdef"]])  # a waiter that has died, so the holder must queue
+        task = asyncio.create_task(work(kv, leaving := asyncio.get_running_loop().create_future()))
+        await leaving
+        return task
+
+    task = asyncio.run(main())
+    assert task.cancelled()
+    assert len([each for each in served.requests(m.Mutate) if each.action == m.DELETE]) == 3  # lock, queue and place
+
+
+@pytest.mark.slow
+def test_the_collector_leaves_a_task_that_waits_inside_its_blocks(served):
+    async def main():
+        async with kvclient.connect(served.nodes[0].address, consistency="strong", timeout=30) as kv:
+
+            async def work():
+                async with kv.lock("lock", ttl=600):
+                    inside.set()
+                    await asyncio.Event().wait()
+
+            inside = asyncio.Event()
+            task = weakref.ref(asyncio.create_task(work()))
+            await inside.wait()
+            gc.collect()
+            assert task() is not None
+            assert await kv.exists("lock")
 
     asyncio.run(main())
 
@@ -240,30 +288,34 @@ def test_a_loop_that_is_closed_by_hand_closes_its_clients(served, new_loop, how,
     CLOSES[how](loop)
     assert loop.is_closed()
     assert kv._pool.is_closed
-    assert remaining_keys(served) == set()
+    assert remaining_keys(served) == {"lock", "alive"}
     assert caplog.messages == []
 
 
 @both_loops
-def test_closing_a_loop_does_not_resume_an_abandoned_task(served, new_loop):
-    steps = []
+@pytest.mark.slow
+def test_an_abandoned_task_is_neither_resumed_nor_releases_its_keys(served, new_loop, monkeypatch):
+    steps, unraisable = [], []
 
-    async def work(kv, may_continue):
-        try:
+    async def work(inside, may_continue):
+        kv = await kvclient.connect(served.nodes[0].address, timeout=30)
+        async with kv.lock("lock", ttl=600), kv.keep_alive("alive", 1, ttl=600):
+            inside.set_result(None)
             await may_continue
             steps.append("resumed")
-        finally:
-            await kv.put("saved", 1)
 
+    gc.collect()
+    monkeypatch.setattr(sys, "unraisablehook", unraisable.append)
     loop = new_loop()
-    kv, _held = loop.run_until_complete(hold_both(served))
-    task = loop.create_task(work(kv, may_continue := loop.create_future()))
-    loop.run_until_complete(asyncio.sleep(0))
+    task = loop.create_task(work(inside := loop.create_future(), may_continue := loop.create_future()))
+    task._log_destroy_pending = False
+    loop.run_until_complete(inside)
     may_continue.set_result(None)
     loop.close()
-    assert task.cancelled()
-    assert steps == []
-    assert remaining_keys(served) == {"saved"}
+    del task, loop, inside, may_continue
+    gc.collect()
+    assert (steps, unraisable) == ([], [])
+    assert remaining_keys(served) == {"lock", "alive"}
 
 
 @both_loops
@@ -287,7 +339,6 @@ def test_a_loop_that_cannot_run_again_drops_an_open_client_quietly(served, end, 
     caplog.clear()
     loop, unraisable = asyncio.new_event_loop(), []
     monkeypatch.setattr(sys, "unraisablehook", unraisable.append)
-    monkeypatch.setattr(held_keys, "_held", {})  # the cluster is gone when this process exits
     held = loop.run_until_complete(hold_both(served))
     if end == "closed by a forked child":
         with monkeypatch.context() as patch:
@@ -312,7 +363,7 @@ def test_a_loop_that_is_collected_with_the_object_that_closes_it_does_not_run_ag
         def __del__(self):
             self.loop.close()
 
-    monkeypatch.setattr(loop_end, "_end_clients", lambda loop, hooks: runs.append(len(hooks)))
+    monkeypatch.setattr(loop_end.tasks, "unwind_all", runs.append)
     gc.collect()
     owner = Owner()
     owner.cycle, owner.loop = owner, asyncio.new_event_loop()

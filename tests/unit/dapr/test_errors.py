@@ -41,7 +41,7 @@ def test_every_client_error_maps_to_a_kind(cause: kvclient.KvError, kind: Kind, 
 def test_the_causes_cover_every_client_error_class() -> None:
     tried = {type(cause) for cause, _, _ in CAUSES}
     raised = {each for each in kvclient.KvError.__subclasses__() if ".integrations." not in each.__module__}
-    assert raised - {kvclient.ConfigError, kvclient.LockNotAcquired} <= tried
+    assert raised - {kvclient.ConfigError, kvclient.LockLost, kvclient.LockNotAcquired} <= tried
 
 
 STATUSES = [(Kind.ETAG_MISMATCH, 409, "ABORTED"), (Kind.UNAVAILABLE, 503, "UNAVAILABLE")]

@@ -5,17 +5,25 @@ that body would run after the release. These decorators refuse such a function i
 a coroutine.
 
 If another decorator has wrapped the function, its return value is checked instead, because the wrapper may run the body
-to its end, as with `asyncio.run`. An ordinary function may return a generator that it has prepared under the lock. A
-wrapper without `functools.wraps` around a generator function looks the same, and is therefore not noticed.
+to its end, as with `asyncio.run`. A wrapper without `functools.wraps` looks like any other function, so no function may
+return a generator that has yet to run. The exceptions are the client's listings and generator expressions.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncContextDecorator, ContextDecorator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncContextDecorator,
+    ContextDecorator,
+    suppress,
+)
 from functools import partial, wraps
+from types import CodeType
 from typing import Any, Final, TypeVar, cast
 
 from kvclient.errors import InvalidRequest
@@ -24,6 +32,10 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 _RUN_LATER: Final = (Generator, AsyncGenerator, ContextDecorator, AsyncContextDecorator)
 """The results in which a generator function has yet to run. The last two come from `contextlib.contextmanager`."""
+_LISTING_PACKAGES: Final = ("kvclient.", "kvnode.")
+"""The packages whose generators are listings. The second wraps them for a recording."""
+_OBJECTS_MAX: Final = 64
+"""The number of wrapped functions, and of nested iterators in a result, that are looked at."""
 _USE_ASYNC_CLIENT: Final = 'use the asyncio client, such as `kvclient.connect("host:port", lazy=True)`'
 
 
@@ -37,27 +49,26 @@ class Decorator(ContextDecorator):
 
     def __call__(self, func: Function) -> Function:
         """Return a function that calls `func` inside this context manager."""
-        if _is_async(_called(func)) or _is_generator(_called(func)):
-            raise self._refusal(func, is_async=_is_async(_called(func)))
-        innermost = _innermost(func)
+        if is_async_def(func) or _is_generator(_called(func)):
+            raise _refusal(self._call, func, self._remedy(is_async=is_async_def(func)))
+        bodies = _Bodies(func)
 
         @wraps(func)
         def protected(*arguments: Any, **options: Any) -> Any:
             with self._for_one_call():
                 result = func(*arguments, **options)
-                is_awaited = isinstance(result, Coroutine) or (_is_async(innermost) and inspect.isawaitable(result))
-                if is_awaited or _has_yet_to_run(innermost, result):
-                    _discard(result)
-                    raise self._refusal(func, is_async=is_awaited or _is_async(innermost))
+                is_awaited = isinstance(result, Coroutine) or (bodies.are_async and inspect.isawaitable(result))
+                if is_awaited or bodies.run_later_in(result):
+                    is_async = is_awaited or bodies.are_async or isinstance(result, AsyncGenerator)
+                    raise _late_refusal(self._call, func, result, self._remedy(is_async=is_async))
                 return result
 
         return cast(Function, protected)
 
-    def _refusal(self, function: object, *, is_async: bool) -> InvalidRequest:
-        if not is_async:
-            return _too_early(self._call, function, f"write `with kv.{self._call}(...):` inside the function")
-        remedy = f"{_USE_ASYNC_CLIENT}, and write `async with kv.{self._call}(...):` inside the async function"
-        return _too_early(self._call, function, remedy)
+    def _remedy(self, *, is_async: bool) -> str:
+        if is_async:
+            return f"{_USE_ASYNC_CLIENT}, and write `async with kv.{self._call}(...):` inside the async function"
+        return f"write `with kv.{self._call}(...):` inside the generator function, or return a list"
 
 
 class AsyncDecorator(AsyncContextDecorator):
@@ -72,25 +83,24 @@ class AsyncDecorator(AsyncContextDecorator):
         """Return a coroutine function that calls `func`, and awaits its result, inside this context manager."""
         remedy = f"write `async with kv.{self._call}(...):` inside an async function"
         if _is_generator(_called(func)):
-            raise _too_early(self._call, func, remedy)
-        innermost = _innermost(func)
+            raise _refusal(self._call, func, remedy)
+        bodies = _Bodies(func)
 
         @wraps(func)
         async def protected(*arguments: Any, **options: Any) -> Any:
             async with self._for_one_call():
                 result = func(*arguments, **options)
-                if not _has_yet_to_run(innermost, result) or inspect.isawaitable(result):
+                if inspect.isawaitable(result) or not bodies.run_later_in(result):
                     result = await result
-                if _has_yet_to_run(innermost, result):
-                    _discard(result)
-                    raise _too_early(self._call, func, remedy)
+                if bodies.run_later_in(result):
+                    raise _late_refusal(self._call, func, result, remedy)
                 return result
 
         return cast(Function, protected)
 
 
 class KeepAlive(Decorator):
-    """The result of the sync client's `keep_alive`. `make` returns a context manager that can be entered once."""
+    """The result of the sync client's `keep_alive`. `make` returns its context manager."""
 
     _call = "keep_alive"
 
@@ -109,7 +119,7 @@ class KeepAlive(Decorator):
 
 
 class AsyncKeepAlive(AsyncDecorator):
-    """The result of `Store.keep_alive`. `make` returns a context manager that can be entered once."""
+    """The result of `Store.keep_alive`. `make` returns its context manager."""
 
     _call = "keep_alive"
 
@@ -145,8 +155,13 @@ def _innermost(function: Any) -> Any:
     return inspect.unwrap(_called(unwrapped))
 
 
-def _is_async(function: object) -> bool:
-    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+def is_async_def(function: object) -> bool:
+    """Return whether a call of `function` enters an `async def`.
+
+    `inspect.iscoroutinefunction` also believes a mark, which `functools.wraps` copies to a blocking wrapper.
+    """
+    code = getattr(_called(function), "__code__", None)
+    return code is not None and bool(code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR))
 
 
 def _is_generator(function: Any) -> bool:
@@ -155,24 +170,61 @@ def _is_generator(function: Any) -> bool:
     return inspect.isasyncgenfunction(function)
 
 
-def _has_yet_to_run(function: object, result: object) -> bool:
-    """Return whether `result`, which a wrapper of `function` has returned, would run the body of `function` later."""
-    if _is_generator(function):
-        return isinstance(result, _RUN_LATER)
-    return inspect.iscoroutine(result) and result.cr_code is getattr(function, "__code__", None)
+class _Bodies:
+    """The functions whose bodies a decorated function may stand for: itself, and those that its closure wraps."""
+
+    def __init__(self, function: object) -> None:
+        self._innermost = _innermost(function)
+        wrapped = [self._innermost]
+        for each in wrapped:  # a breadth-first search, which extends the list
+            for cell in getattr(each, "__closure__", None) or ():
+                with suppress(ValueError):  # the variable has no value yet
+                    if inspect.isroutine(cell.cell_contents) and len(wrapped) < _OBJECTS_MAX:
+                        wrapped.append(_innermost(cell.cell_contents))
+        self._codes = {getattr(each, "__code__", None) for each in wrapped}
+        self.are_async = any(is_async_def(each) or inspect.iscoroutinefunction(each) for each in wrapped)
+
+    def run_later_in(self, result: object) -> bool:
+        """Return whether one of these bodies would run only when the caller uses `result`."""
+        if _is_generator(self._innermost) and isinstance(result, _RUN_LATER):
+            return True
+        if isinstance(result, ContextDecorator | AsyncContextDecorator):
+            result = getattr(result, "gen", None)  # that of `contextlib.contextmanager`
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            frame = result.gi_frame if inspect.isgenerator(result) else result.ag_frame
+            if frame is None or frame.f_globals.get("__name__", "").startswith(_LISTING_PACKAGES):
+                return False
+            if frame.f_code.co_name != "<genexpr>":
+                return True
+        return any(code in self._codes for code in _unfinished(result))
 
 
-def _discard(result: object) -> None:
-    """Keep a refused result from running, and from causing a warning that it was never awaited."""
-    if isinstance(result, Coroutine | Generator):
-        result.close()
-    elif asyncio.isfuture(result):
-        result.cancel()
+def _unfinished(result: object) -> Iterator[CodeType]:
+    """Yield the code of the generators and coroutines that `result` is or draws on, as `map(str, rows())` does."""
+    found = [result] if not isinstance(result, tuple) else []
+    for each in found:  # a breadth-first search, which extends the list
+        if inspect.isgenerator(each) or inspect.isasyncgen(each) or inspect.iscoroutine(each):
+            if frame := next(filter(None, (getattr(each, f"{kind}_frame", None) for kind in ("gi", "ag", "cr"))), None):
+                yield frame.f_code
+                found.append(frame.f_locals.get(".0"))  # the source of a generator expression
+        elif type(each) is tuple or (isinstance(each, Iterator) and type(each).__module__ in ("builtins", "itertools")):
+            found += gc.get_referents(each)[: max(0, _OBJECTS_MAX - len(found))]
 
 
-def _too_early(call: str, function: object, remedy: str) -> InvalidRequest:
+def _refusal(call: str, function: object, remedy: str) -> InvalidRequest:
     name = getattr(function, "__qualname__", None) or f"{function!r:.80}"
     return InvalidRequest(
         f"{call}() cannot decorate {name}, which returns a generator or a coroutine that would run only after the key"
         f" is released: {remedy}"
     )
+
+
+def _late_refusal(call: str, function: object, result: object, remedy: str) -> InvalidRequest:
+    """Refuse a function that has been called. Keep its result from running, and from warning that nobody awaits it."""
+    if isinstance(result, Coroutine | Generator):
+        result.close()
+    elif asyncio.isfuture(result):
+        result.cancel()
+    error = _refusal(call, function, f"{remedy}; this call has run up to its return, and its result was discarded")
+    error.outcome = "unknown"
+    return error

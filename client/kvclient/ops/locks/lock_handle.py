@@ -6,16 +6,17 @@ The module `ops.locks.lock` implements the locking protocol.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from functools import wraps
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
+from weakref import ref
 
 from kvclient.errors import InvalidRequest
 from kvclient.ops.locks.decorators import AsyncDecorator
-from kvclient.ops.locks.lock import Lease
+from kvclient.ops.locks.lease import Lease
+from kvclient.state.locks import Claim
 
-T = TypeVar("T")
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 _REDIS_OPTIONS: Final = {
@@ -39,7 +40,14 @@ def hints_at_options(lock: Method) -> Method:
     return cast(Method, checked)
 
 
-class Holds(Generic[T]):
+class _Hold(NamedTuple):
+    owner: ref[Any] | None
+    """The task or thread. A strong reference would let a failed task's traceback keep the lock until a collection."""
+    lease: Lease
+    is_block: bool
+
+
+class Holds:
     """The unreleased acquisitions of one `Lock` object, each with the task or thread that made it.
 
     There can be several, because a new holder can acquire the lock while an earlier one has lost its lease but has not
@@ -48,40 +56,50 @@ class Holds(Generic[T]):
 
     def __init__(self, key: str) -> None:
         self._key = key
-        self._holds: list[tuple[object, T]] = []
+        self._holds: list[_Hold] = []
 
-    def add(self, owner: object, hold: T) -> None:
-        """Record an acquisition."""
-        self._holds.append((owner, hold))
+    def add(self, owner: object, lease: Lease, *, is_block: bool) -> None:
+        """Record an acquisition, by `acquire` or by a `with` statement."""
+        self._forget_released()
+        self._holds.append(_Hold(None if owner is None else ref(owner), lease, is_block))
 
-    def pop(self, owner: object) -> T:
+    def pop(self, owner: object) -> Lease:
         """Remove and return the latest lock acquisition by the task or thread `owner`.
 
         If `owner` has no acquisition, take another owner's, provided that exactly one acquisition exists. Raises
         InvalidRequest if neither case applies.
         """
+        self._forget_released()
         holds = list(self._holds)
-        candidates = [each for each in holds if each[0] is owner][-1:] or holds
+        candidates = [each for each in holds if each.owner is not None and each.owner() is owner][-1:] or holds
         if len(candidates) != 1:
             raise InvalidRequest(f"cannot release the lock {self._key!r:.80}: call acquire() on the same object first")
         self._holds.remove(candidates[0])
-        return candidates[0][1]
+        return candidates[0].lease
+
+    def _forget_released(self) -> None:
+        """Remove what `Lease.release` has released, unless the end of a block has yet to ask for it."""
+        for hold in list(self._holds):
+            if hold.lease._block is None and not hold.is_block:
+                with suppress(ValueError):  # another thread has removed it
+                    self._holds.remove(hold)
 
 
 class Lock(AsyncDecorator):
     """A distributed lock, from `Store.lock`. Use it in `async with`, or call `acquire` and `release`.
 
-    Keep a reference to this object while you hold the lock. It can be used again after a release.
+    The lock is renewed while the program refers to this object or to the lease. The object can be used again after a
+    release. A block raises `LockLost` at its end if the lock was lost unnoticed.
 
     As a decorator, it holds the lock during each call of an `async def`. It refuses a generator with `InvalidRequest`.
     """
 
-    def __init__(self, key: str, hold: Callable[[], AbstractAsyncContextManager[Lease]]) -> None:
+    def __init__(self, key: str, hold: Callable[[Claim], Awaitable[Lease]]) -> None:
         self._hold = hold
-        self._holds: Holds[AbstractAsyncContextManager[Lease]] = Holds(key)
+        self._holds = Holds(key)
 
-    async def acquire(self) -> Lease:
-        """Wait for the lock for as long as `wait` allows, and renew it in the background until `release`.
+    def acquire(self) -> Coroutine[Any, Any, Lease]:
+        """Wait for the lock for as long as `wait` allows, and renew it in the background until `release`. Await this.
 
         Returns:
             The lease, with the fencing token.
@@ -90,10 +108,8 @@ class Lock(AsyncDecorator):
             LockNotAcquired: Another client held the lock for all of `wait`.
             KvError: As for `Store.lock`.
         """
-        hold = self._hold()
-        lease = await hold.__aenter__()
-        self._holds.add(asyncio.current_task(), hold)
-        return lease
+        # The claim is made here, because `gather`, and `wait_for` in Python 3.11, run the coroutine in another task.
+        return self._acquire(Claim(), is_block=False)
 
     async def release(self) -> None:
         """Release the lock. It is not an error if the lease has been lost in the meantime.
@@ -101,10 +117,22 @@ class Lock(AsyncDecorator):
         Raises:
             InvalidRequest: The lock was not acquired through this object, or has already been released.
         """
-        await self._holds.pop(asyncio.current_task()).__aexit__(None, None, None)
+        await self._holds.pop(asyncio.current_task())._leave()
+
+    async def _acquire(self, claim: Claim, *, is_block: bool) -> Lease:
+        lease = await self._hold(claim)
+        self._holds.add(asyncio.current_task(), lease, is_block=is_block)
+        return lease
 
     async def __aenter__(self) -> Lease:
-        return await self.acquire()
+        return await self._acquire(Claim(), is_block=True)
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.release()
+    async def __aexit__(self, kind: type[BaseException] | None = None, *_: object) -> None:
+        loop = asyncio._get_running_loop()
+        if loop is None:  # the collector closes a task that its loop has left behind
+            return
+        lease = self._holds.pop(asyncio.current_task())
+        if kind is GeneratorExit and lease._holder.context.loop is not loop:  # the same, while another loop runs
+            return
+        lease._holder.reports_loss = kind is None
+        await lease._leave()

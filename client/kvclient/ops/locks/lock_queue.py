@@ -36,14 +36,13 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from kvclient import content as contents
-from kvclient import runtime
+from kvclient import runtime, tasks
 from kvclient.errors import EtagMismatch, InternalError, KvError, OutcomeUnknown, client_closed
 from kvclient.item import Item
 from kvclient.net.routing.pool import task_failure
+from kvclient.ops.locks.ownership import start_apart
 from kvclient.ops.requests.context import ClientContext
 from kvclient.options import Concurrency, Consistency, Ttl
-from kvclient.shutdown import held_keys
 from kvclient.wire.lock_keys import presence_key, queue_key
 
 PRESENCE_S_MIN: Final = 0.1
@@ -73,6 +72,9 @@ LEAVE_ATTEMPTS_MAX: Final = 8
 
 If all attempts fail, another client later removes the leftover entries.
 """
+LEAVE_S: Final = 2.0
+"""The longest time for which a client's last waiter waits until the client has left the queue, which it then does in
+the background."""
 
 
 class LockStore(Protocol):
@@ -149,11 +151,15 @@ class LockQueue:
         self._store = store
         self._lock = lock
         self._client = runtime.random_bytes(8).hex()
-        self._held = held_keys.HeldKey(store.name, presence_key(lock, self._client))
         self._waiters: deque[Waiter] = deque()
         self._changed = asyncio.Event()
         self._publisher: asyncio.Task[None] | None = None
         """The task that enters this client in the lock's stored queue. It never starts for an uncontended lock."""
+        self._is_failing = False
+        """Whether an outage has made the latest step of that task fail."""
+        self._leaving: asyncio.Future[None] | None = None
+        """Resolves when a caller that waits in `until_left` has no more reason to."""
+        self._is_withdrawn = False
         self._failure: KvError | None = None
         """The error that has permanently stopped this queue's background task, or None."""
         self._item: Item | None = None
@@ -184,6 +190,7 @@ class LockQueue:
             queue = context.locks.queues[store.name, lock] = cls(context, store, lock)
         queue._waiters.append(waiter)
         queue._changed.set()
+        queue._end_leaving()
         return queue
 
     def leave(self, waiter: Waiter) -> None:
@@ -215,9 +222,21 @@ class LockQueue:
         heir.ticket = waiter.ticket
 
     async def until_left(self) -> None:
-        """If this client has no more waiters, wait until the other clients can see that."""
-        if self._publisher is not None and not self._waiters:
-            await asyncio.wait((self._publisher,))
+        """If this client has no more waiters, wait until the other clients can see that, except during an outage."""
+        if self._publisher is None or self._publisher.done() or self._waiters or self._is_failing:
+            return
+        self._leaving = self._leaving or self._context.loop.create_future()
+        await asyncio.wait((self._leaving,), timeout=LEAVE_S)
+
+    def _end_leaving(self) -> None:
+        if self._leaving is not None:
+            self._leaving.set_result(None)
+            self._leaving = None
+
+    def withdraw(self) -> None:
+        """Start to leave the stored queue at the exit. The waiters get no error, which their threads would print."""
+        self._is_withdrawn = True
+        self._changed.set()
 
     async def is_empty(self, waiter: Waiter) -> bool:
         """Return True if `waiter` may try the lock without queueing, because no call of any client is ahead of it."""
@@ -236,11 +255,10 @@ class LockQueue:
     async def wait_for_turn(self, waiter: Waiter) -> None:
         """Wait until all earlier waiters have left. After a KvError, the call can be repeated."""
         if self._publisher is None:
-            publisher = self._publisher = self._context.pool.start(self._publish())
+            publisher = self._publisher = start_apart(self._context, self._publish())
             self._context.locks.leases[publisher] = lambda: self._fail(client_closed())
-            publisher.add_done_callback(self._on_publisher_done)
-            held_keys.track(self._context.pool, publisher, self._held)
-        while self._failure is None and not (waiter.ticket and self._waiters[0] is waiter):
+            publisher.add_done_callback(self._on_publisher_done, context=tasks.bare_context())
+        while self._failure is None and not (waiter.ticket and self._waiters and self._waiters[0] is waiter):
             waiter.woken.clear()
             await waiter.woken.wait()
         if self._failure is not None:
@@ -310,6 +328,7 @@ class LockQueue:
 
     def _on_publisher_done(self, publisher: asyncio.Task[None]) -> None:
         del self._context.locks.leases[publisher]
+        self._end_leaving()
         if not publisher.cancelled() and (unexpected := publisher.exception()) is not None:
             self._fail(task_failure(unexpected))
             self._retire()
@@ -320,7 +339,7 @@ class LockQueue:
         This background task writes the queue's key, and renews the key that shows other clients that this one is alive.
         """
         races = 0
-        while self._waiters and self._failure is None:
+        while self._waiters and self._failure is None and not self._is_withdrawn:
             self._changed.clear()
             try:
                 await self._write_presence()
@@ -335,8 +354,11 @@ class LockQueue:
             except KvError as error:
                 if not is_transient(error) or self._context.pool.is_closed:
                     self._fail(error)
+                self._is_failing = True
+                self._end_leaving()
                 await asyncio.sleep(RETRY_PAUSE_S * (0.5 + runtime.fraction()))
                 continue
+            self._is_failing = False
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(self._presence_due_s):
                     await self._changed.wait()
@@ -370,10 +392,7 @@ class LockQueue:
             self._context.pool.stalls.report(f"later waiters for the lock {self._lock!r:.80} may overtake this client")
         ttl_s = max(PRESENCE_S_MIN, min(PRESENCE_S_MAX, *(waiter.ttl_s for waiter in self._waiters)))
         key = presence_key(self._lock, self._client)
-        value = presence._asdict()
-        self._held.note_sent(contents.encode(value), ttl_s)
-        item = await self._store.put(key, value, consistency="strong", concurrency="last-write", ttl=ttl_s)
-        self._held.note_applied(item.etag)
+        await self._store.put(key, presence._asdict(), consistency="strong", concurrency="last-write", ttl=ttl_s)
         self._published_first = presence.first
         self._presence_due_s = now_s + ttl_s / 2
         self._presence_expires_s = now_s + ttl_s
@@ -411,7 +430,7 @@ class LockQueue:
         self._queue_due_s = self._context.loop.time() + QUEUE_TTL_S / 2
 
     async def _clean_up(self) -> None:
-        self._waiters.clear()  # those that remain have failed
+        self._waiters.clear()  # those that remain have failed, or end with the process
         for races in range(LEAVE_ATTEMPTS_MAX):
             with suppress(EtagMismatch):
                 await self._write_queue()

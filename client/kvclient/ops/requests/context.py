@@ -48,7 +48,6 @@ class ClientContext:
         pool.on_new_cluster = partial(_forget_cluster, self.seen, self.cache, self.locks)
         pool.on_time_step = self.locks.renew_all
         pool.before_close = self.locks.release_all
-        pool.has_leases = self.locks.has_leases
 
     def allow_threads(self) -> None:
         """Prepare the client for calls that start on threads other than the event loop's.

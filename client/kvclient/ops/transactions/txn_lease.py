@@ -12,7 +12,7 @@ from typing import Any
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, LockNotAcquired, OutcomeUnknown
 from kvclient.item import Item
 from kvclient.operation_ids import OperationId, parse_operation_id
-from kvclient.ops.locks.lock import Lease
+from kvclient.ops.locks.lease import Lease
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.transactions import transact
 from kvclient.ops.transactions.transact import KeySteps
@@ -30,13 +30,14 @@ class LeaseCondition:
         self._context = context
         self._seen = seen
         self._lease = lease
+        self._holder = lease._holder
         self._name = name
-        self._lock = f"the lock {lease._key!r:.80} in store {lease._store.name!r}"
+        self._lock = str(lease._holder)
         self._successor: Item | None = None
 
     def check(self) -> None:
         """Raise LockNotAcquired if the lease is over. The caller must know that nothing was applied."""
-        if self._lease.lost:
+        if self._lease.lost:  # this counts as telling the program, so its block raises no LockLost
             text = f"{self._lock} was lost or released, so the transaction was not applied: acquire the lock again"
             lost = LockNotAcquired(text, self._successor)
             lost.retryable = False  # a lease never comes back
@@ -72,7 +73,7 @@ class LeaseCondition:
             # and its own writes then fail the conditions.
             if (applied := await chain.cancel()) is None:
                 raise
-        return await self._send(parts, self._lease._etag or "", deadline_s, str(applied[0]))
+        return await self._send(parts, self._holder.etag or "", deadline_s, str(applied[0]))
 
     async def _commit(
         self,
@@ -84,10 +85,10 @@ class LeaseCondition:
         chain: IdChain | None = None,
     ) -> Items:
         """Send the transaction until no renewal intervenes. `name` is the caller's id, which starts `chain`."""
-        etag = self._lease._etag or ""
+        etag = self._holder.etag or ""
         took_s = 0.0
         # A try that has less time than the previous one took would probably end with an unknown outcome.
-        while not self._lease.lost and (began_s := self._context.loop.time()) + took_s < deadline_s:
+        while not self._holder.loss._is_over and (began_s := self._context.loop.time()) + took_s < deadline_s:
             outcome = await self._try(parts, etag, deadline_s, name, since_s)
             if not isinstance(outcome, str):
                 return outcome
@@ -113,11 +114,11 @@ class LeaseCondition:
             if any(part.label == mismatch.key for part in parts):
                 raise
             current = mismatch.current
-        if current is not None and self._lease._owns(current):
+        if current is not None and self._holder.owns(current):
             return current.etag
         # The key was deleted, or expired early because of a clock step. The next renewal would find the same.
         self._successor = current
-        self._lease._lose()
+        self._holder.lose()
         return etag
 
     async def _send(
@@ -126,7 +127,7 @@ class LeaseCondition:
         # The first key that is only checked becomes the primary.
         lock = KeySteps(
             label=None,
-            key=self._lease._key,
+            key=self._holder.key,
             name=self._name,
             steps=[(KEEP, CHECK_ETAG, etag, b"", 0)],
             present=lambda item: item,

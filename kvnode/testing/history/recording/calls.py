@@ -18,6 +18,7 @@ from typing import Any, Final
 from kvclient import EtagMismatch, Item, KvError, Lease, Store, tasks
 from kvclient.internal import item_content, item_from_body
 from kvclient.operation_ids import parse_operation_id
+from kvclient.ops.locks.holder import Holder
 from kvclient.ops.requests.batch import pipeline
 from kvclient.ops.requests.mutation import Mutation
 from kvclient.ops.transactions.transact import KeySteps
@@ -161,8 +162,8 @@ class CallObserver:
 
     @tasks.context_manager
     async def lock(
-        self, name: bytes, hold: AbstractAsyncContextManager[Lease], *, may_fail: bool
-    ) -> AsyncIterator[Lease]:
+        self, name: bytes, hold: AbstractAsyncContextManager[Holder], *, may_fail: bool
+    ) -> AsyncIterator[Holder]:
         """Record the time for which a lock is held. The writes of its key are recorded like any others."""
         recorder = self.recorder
         origin = callers.origin()
@@ -171,12 +172,12 @@ class CallObserver:
             outer = callers.inherited.get()
             callers.inherited.set(origin._replace(is_lock=True))  # the task that renews the lease gets a copy
             try:
-                lease = await stack.enter_async_context(hold)
+                holder = await stack.enter_async_context(hold)
             finally:
                 callers.inherited.set(outer)
-            if (record := recorder.hold(name, lease, origin, asked_ns)) is not None:
+            if (record := recorder.hold(name, holder, origin, asked_ns)) is not None:
                 stack.callback(recorder.leave, record)
-            yield lease
+            yield holder
 
     def computation(self) -> Callable[[Mutation, Step[Item | None]], Awaitable[Item | None]]:
         """Record the write of `get_or_compute`. It begins with the function, because a later delete voids it."""
@@ -275,7 +276,7 @@ def _ttl_ms(ttl_ms: int, is_kept: bool) -> int:
 
 def _read(recorder: Recorder, store: Store, method: str, name: bytes, _: Any, given: Arguments, by: Origin) -> Pending:
     defaults = store._defaults
-    plan = defaults.plans.for_read(given.get("consistency"), given.get("r"))
+    plan = defaults.read_plan(method, given)
     max_age_s = defaults.max_age_s if given.get("max_age") is None else parse_max_age_s(given["max_age"])
     max_age_ms = ceil(max_age_s * 1000) if max_age_s and method == "get" and not given.get("explain") else 0
     entry = recorder.entry(method, "read" if method == "get" else "exists", name, by)
@@ -425,7 +426,7 @@ def _transaction(
     if len(parts) > 1 or lease is not None:  # the lock is a key of the transaction too
         shared |= {"transaction": recorder.new_transaction(), "may_be_intent": True}
     if isinstance(lease, Lease):
-        shared["lease"] = f"{lease._store.name}\0{lease._key}", lease.token
+        shared["lease"] = f"{lease._holder.store.name}\0{lease._holder.key}", lease.token
     begun: dict[KeySteps, Pending] = {}
     for part in parts:
         if len(part.steps) != 1 or part.steps[0][0] == ADD:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Self
 
-from kvclient import EtagMismatch, Item, KvError, Lease, OperationRefused, OutcomeUnknown
+from kvclient import EtagMismatch, Item, KvError, OperationRefused, OutcomeUnknown
 from kvclient.internal import item_content, item_expires_ms
+from kvclient.ops.locks.holder import Holder
 from kvclient.ops.requests.context import ClientContext
 from kvnode.testing.checker.operation import Function, Value
 from kvnode.testing.checker.rules import CLOCK_ERROR_S
@@ -109,25 +110,26 @@ class Recorder:
             setattr(entry, field, value)
         return self.add(entry, name, operation_id)
 
-    def hold(self, name: bytes, lease: Lease, origin: Origin, asked_ns: int) -> Hold | None:
+    def hold(self, name: bytes, holder: Holder, origin: Origin, asked_ns: int) -> Hold | None:
         """Record that a lock was granted, and follow its lease. Return None if the log has no room."""
         log = self.log
         with log.lock:
             if not log.has_room():
                 return None
             now_ns = log.now_ns()
-            hold = Hold(log.calls + 1, name.decode(), origin, self._client, lease.token, asked_ns, now_ns, now_ns)
+            hold = Hold(log.calls + 1, name.decode(), origin, self._client, holder.token, asked_ns, now_ns, now_ns)
             log.add(hold)
 
         def follow() -> None:
             with log.lock:
                 now_ns = log.now_ns()
-                until_ns = min(hold.until_ns, now_ns) if lease.lost else now_ns + int(lease.lost.remaining_s * 1e9)
+                loss = holder.loss
+                until_ns = min(hold.until_ns, now_ns) if loss._is_over else now_ns + int(loss.remaining_s * 1e9)
                 hold.until_ns = min(until_ns, hold.left_ns)
                 log.save(hold)
 
         follow()
-        lease._observer = follow
+        holder.observer = follow
         return hold
 
     def leave(self, hold: Hold) -> None:

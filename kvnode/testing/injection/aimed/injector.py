@@ -15,6 +15,7 @@ from typing import Any, Final, TypeVar, cast
 
 from kvclient import Item, KvError, Lease, OutcomeUnknown, Store, tasks
 from kvclient.operation_ids import parse_operation_id
+from kvclient.ops.locks.holder import Holder
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.updates.update import Update
 from kvclient.recording import Step, TransactionObserver
@@ -64,8 +65,8 @@ class _SweepDisturbance(Disturbance):
         return cast(T, given.stale.item is not None if given.method == "exists" else given.stale.item)
 
     async def write(self, step: Step[T], timeout_s: float, error: OutcomeUnknown, *, needs_quorum: bool) -> T:
-        # Without a lease, the lost lock is a Dapr lock.
-        if self.kind == "slow write" or (self.kind == "lost lock" and self.lease is None):
+        # Without a holder, the lost lock is a Dapr lock.
+        if self.kind == "slow write" or (self.kind == "lost lock" and self.holder is None):
             self.note()
             return await cast(AimedFaults, self.faults).hold(self.context, step, timeout_s)
         if self.kind == "crash":
@@ -170,7 +171,7 @@ class SweepInjector(Injector):
                 prefix = str(key or options.get("prefix", ""))
                 given.stale = self._aimed.keys.stale_in_listing(store, prefix, options, values=False)
             elif method in ("get", "exists") and isinstance(key, str) and not options.get("explain"):
-                plan = store._defaults.plans.for_read(options.get("consistency"), options.get("r"))
+                plan = store._defaults.read_plan(method, options)
                 given.stale = self._aimed.keys.stale(store, key, plan)
         return given
 
@@ -207,14 +208,14 @@ class SweepInjector(Injector):
 
     @tasks.context_manager
     async def lock(
-        self, name: bytes, hold: AbstractAsyncContextManager[Lease], *, may_fail: bool
-    ) -> AsyncIterator[Lease]:
-        """Hold a lock. A holder that notices its loss may raise any error, or exit."""
+        self, name: bytes, hold: AbstractAsyncContextManager[Holder], *, may_fail: bool
+    ) -> AsyncIterator[Holder]:
+        """Hold a lock. Its block raises LockLost if the program has not noticed the loss."""
         if not may_fail:
             self.draw("lock", callers.full_origin(), possible=())  # the trace must show who waits
         try:
-            async with super().lock(name, hold, may_fail=may_fail) as lease:
-                yield lease
+            async with super().lock(name, hold, may_fail=may_fail) as holder:
+                yield holder
         except (Exception, SystemExit) as error:
             await self._deliver(error)
             raise

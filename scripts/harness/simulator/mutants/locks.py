@@ -6,30 +6,30 @@ import asyncio
 from typing import Any
 
 from kvclient import runtime
-from kvclient.ops.locks.lock import Lease
+from kvclient.ops.locks.holder import Holder
 from kvclient.ops.locks.lock_queue import LockQueue, Waiter
 from kvnode.server.coordinator import validation
 from scripts.harness.simulator.patching import Patcher
 
 
 def lock_is_granted_before_first_renewal(patch: Patcher) -> None:
-    write = Lease._write
+    write = Holder._write
 
-    async def mutated(lease: Lease, timeout_s: float) -> None:
-        if not lease.token or lease.taken.done():
-            await write(lease, timeout_s)
+    async def mutated(holder: Holder, timeout_s: float) -> None:
+        if not holder.token or holder.taken.done():
+            await write(holder, timeout_s)
 
-    patch.setattr(Lease, "_write", mutated)
+    patch.setattr(Holder, "_write", mutated)
 
 
 def lease_is_timed_from_the_reply(patch: Patcher) -> None:
-    write = Lease._write
+    write = Holder._write
 
-    async def mutated(lease: Lease, timeout_s: float) -> None:
-        await write(lease, timeout_s)
-        lease.lost.at_s = runtime.now_s() + lease._ttl_s
+    async def mutated(holder: Holder, timeout_s: float) -> None:
+        await write(holder, timeout_s)
+        holder.loss.at_s = runtime.now_s() + holder._ttl_s
 
-    patch.setattr(Lease, "_write", mutated)
+    patch.setattr(Holder, "_write", mutated)
 
 
 def token_counter_can_be_deleted(patch: Patcher) -> None:

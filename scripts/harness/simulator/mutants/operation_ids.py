@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvclient import runtime
 from kvclient.operation_ids import SERIES_BYTES, BackdatedId, IssuedIds, OperationId
-from kvclient.ops.locks.lock import Lease
+from kvclient.ops.locks.holder import Holder
 from kvclient.ops.requests import ttls
 from kvclient.ops.updates import id_chain
 from kvclient.ops.updates.id_chain import IdChain
@@ -50,4 +50,4 @@ def refusal_of_one_id_ends_the_chain(patch: Patcher) -> None:
 
 
 def takeover_is_taken_for_a_renewal(patch: Patcher) -> None:
-    patch.setattr(Lease, "_owns", lambda lease, item: True)
+    patch.setattr(Holder, "owns", lambda holder, item: True)

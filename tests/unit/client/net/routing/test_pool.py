@@ -15,7 +15,7 @@ import kvclient
 from kvclient.net.addressing.credentials import ANONYMOUS
 from kvclient.net.connections.direct_connection import DirectConnection
 from kvclient.net.connections.replies import LOST
-from kvclient.ops.locks import keep_alive, lock, lock_queue
+from kvclient.ops.locks import holder, keep_alive, lock_queue
 from kvclient.wire import frames
 from kvnode.server import messages as m
 
@@ -86,7 +86,7 @@ async def test_a_bug_in_a_background_task_is_reported_and_the_client_still_recon
 
 @pytest.mark.parametrize(
     ("owner", "method"),
-    [(lock.Lease, "_write"), (lock_queue.LockQueue, "_write_presence"), (keep_alive._Heartbeat, "_write")],
+    [(holder.Holder, "_write"), (lock_queue.LockQueue, "_write_presence"), (keep_alive._Heartbeat, "_write")],
 )
 async def test_a_call_learns_of_a_bug_in_its_background_task(
     cluster: Any, kv: Any, owner: type, method: str, monkeypatch: pytest.MonkeyPatch
