@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 from support.fixed_schedules import Case, applied, both_ways, claim, write
-from support.membership_changes import MembershipWorld
+from support.membership_changes import MembershipWorld, step_disk
 from support.purge_steps import WINDOW_S
 from support.world import World
 
@@ -18,11 +18,12 @@ from kvclient.wire.values import NO_BALLOT
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
 from kvnode.core.purge_plan import has_value
-from kvnode.core.ring import get_ring
+from kvnode.core.ring import RingRecord, get_ring
 from kvnode.server.repair.due_index import DueIndex
 from kvnode.server.repair.index_pruner import IndexPruner
 from kvnode.server.repair.purge_queue import PurgeQueue
 from kvnode.server.repair.purge_roles import PurgeRoles
+from kvnode.server.replica.register_cache import Registers
 from scripts.harness.simulator.mutants import purge as mutants
 
 YEAR_MS = 365 * 86_400_000
@@ -41,14 +42,20 @@ def walked() -> tuple[MembershipWorld, int]:
     return world, world.owners("k")[0]
 
 
+def change_ring(world: MembershipWorld, ring: RingRecord) -> None:
+    """Pass through the joint ring at once, which is possible because each of the three nodes has all keys."""
+    joint = membership.begin_change(world.membership, ring, {})
+    world.adopt(joint, 0, 1, 2)
+    world.adopt(membership.finish_change(joint, NO_BALLOT), 0, 1, 2)
+
+
 def move_primary(world: MembershipWorld) -> int:
     """Change the ring so that another of the three nodes is the primary of "k", and return that node."""
     epoch, partition = world.membership, int.from_bytes(world.row_key("k")[:2], "big")
     first = get_ring(epoch.ring.nodes, epoch.ring.partitions).preference[partition][0]
     rings = (tuple(node._replace(place=f"{node.id}/{n}") for node in epoch.ring.nodes) for n in itertools.count())
     nodes = next(each for each in rings if get_ring(each, epoch.ring.partitions).preference[partition][0] != first)
-    world.adopt(membership.begin_change(epoch, epoch.ring._replace(nodes=nodes), {}), 0, 1, 2)
-    world.adopt(membership.finish_change(world.membership, NO_BALLOT), 0, 1, 2)  # no partition has a new replica
+    change_ring(world, epoch.ring._replace(nodes=nodes))
     return world.hosts[0].node.view.of_key(world.row_key("k")).owners[0]
 
 
@@ -59,6 +66,48 @@ def a_new_primary_frees_a_value_on_time() -> None:
     new = move_primary(world)
     world.run(4.3)
     claim(not has_value(world.register(new, "k").latest), "the expired value is still stored")
+
+
+def a_primary_learns_the_keys_of_a_ring_that_it_passed_through() -> None:
+    # A node loses a partition and gets it back without a tick in between, as one does that waits to replace a dead
+    # node. A session is written meanwhile, which it takes for another node's.
+    world, old = walked()
+    ring = world.membership.ring
+    write(world, b"v", move_primary(world), ttl_ms=YEAR_MS)
+    change_ring(world, ring)
+    world.run(1.0)
+    claim(index_of(world, old), "the primary does not know the session")
+
+
+def a_new_primary_learns_a_key_whose_row_is_on_its_way_to_the_disk() -> None:
+    # The final ring is being synced when a session arrives, so its row joins the next group commit. That one is slow.
+    world, old = walked()
+    first = world.membership.ring
+    new = move_primary(world)
+    second = world.membership.ring
+    change_ring(world, first)
+    world.run(11.0)
+    joint = membership.begin_change(world.membership, second, {})
+    world.adopt(joint, 0, 1, 2)
+    world.hold_disk(new)
+    world.adopt(final := membership.finish_change(joint, NO_BALLOT), new)
+    step_disk(world, new)
+    write(world, b"v", old, ttl_ms=YEAR_MS)
+    step_disk(world, new)
+    assert world.hosts[new].node.view.epoch == final.number
+    assert world.hosts[new].engine.load(world.row_key("k")) is None
+    world.run(0.5)
+    world.release_disk(new)
+    world.run(1.0)
+    claim(index_of(world, new), "the primary does not know the session")
+
+
+def only_ticks_follow_the_ring(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PurgeRoles, "on_adopted", lambda roles: None)
+
+
+def walk_does_not_wait_for_the_disk(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Registers, "when_written", lambda registers, callback: callback())
 
 
 def a_former_primary_drops_its_entry(prepare: Callable[[World, int], object]) -> None:
@@ -191,6 +240,8 @@ def a_short_grace_period_leaves_no_entry() -> None:
 
 CASES = [
     Case("R254", a_new_primary_frees_a_value_on_time, mutants.new_primary_waits_for_the_full_walk),
+    Case("R254", a_primary_learns_the_keys_of_a_ring_that_it_passed_through, only_ticks_follow_the_ring),
+    Case("R254", a_new_primary_learns_a_key_whose_row_is_on_its_way_to_the_disk, walk_does_not_wait_for_the_disk),
     Case("R254", a_former_primary_drops_the_entry_of_a_value, mutants.index_is_never_pruned),
     Case("R254", a_former_primary_drops_the_entry_of_a_tombstone, mutants.index_is_never_pruned),
     Case("R254", a_former_primary_does_not_index_a_key_from_its_memory, roles_are_never_lost),

@@ -429,6 +429,7 @@ class Node:
         self.recovery.on_epoch()
         self.hints.on_epoch()
         self.identities.on_epoch()
+        self.background.purge.on_adopted()
         self.lifecycle.check_membership()
 
     def _enter_ring(self, callback: Callable[[], None]) -> None:

@@ -27,9 +27,11 @@ def may_be_last_copy(placement: Placement, key_state: KeyState) -> bool:
 class RoleChange:
     """What a new epoch, or a change in the health of a peer, means for this node's queue."""
 
-    def __init__(self, to_walk: list[bytes], *, may_have_lost: bool) -> None:
-        self.to_walk = to_walk
-        """The prefixes of the partitions whose keys the queue may lack."""
+    def __init__(self, gained: list[bytes], replaced: list[bytes], *, may_have_lost: bool) -> None:
+        self.gained = gained
+        """The prefixes of the partitions whose primary this node has become."""
+        self.replaced = replaced
+        """The prefixes of the partitions whose primary this node now replaces."""
         self.may_have_lost = may_have_lost
         """Whether the queue may hold keys for which this node no longer has a role."""
 
@@ -42,7 +44,7 @@ class PurgeRoles:
         self._view = peers.view
         self._registers = registers
         self._led = self._primary_partitions()
-        """The partitions whose primary this node was at the last `follow`, or else at its start."""
+        """The partitions whose primary this node has been ever since the last `follow`, or else since its start."""
         self.replaces_any = False
         """Whether this node replaced some primary at the last `follow`."""
 
@@ -71,11 +73,15 @@ class PurgeRoles:
             return False
         return not may_be_last_copy(placement, self._registers.known(key))
 
+    def on_adopted(self) -> None:
+        """Note the partitions that a new ring has taken away, even if a later one returns them before `follow`."""
+        self._led &= self._primary_partitions()
+
     def follow(self, *, is_new_epoch: bool) -> RoleChange:
         """Compare this node's roles with those at the previous call."""
         led = self._primary_partitions() if is_new_epoch else self._led
         replaced = self._replaced_partitions()
-        change = RoleChange([*sorted(led - self._led), *replaced], may_have_lost=is_new_epoch or self.replaces_any)
+        change = RoleChange(sorted(led - self._led), replaced, may_have_lost=is_new_epoch or self.replaces_any)
         self._led = led
         self.replaces_any = bool(replaced)
         return change
