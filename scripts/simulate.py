@@ -359,6 +359,9 @@ def print_verdict(verdict: Verdict) -> None:
     table.add_row("limits", ", ".join(f"{name} {value:g}" for name, value in cluster.limits.items()))
     if any(cluster.offsets_ms):
         table.add_row("clocks", " ".join(f"{offset:+d} ms" for offset in cluster.offsets_ms))
+    for store in cluster.side_stores:
+        w = "majority" if store.w_is_majority else "1"
+        table.add_row("store", f"{store.name}: gc_grace {store.gc_grace_s} s, bytes_max {store.bytes_max}, w {w}")
     if cluster.restored_keys:
         table.add_row("restored", _text(" ".join(cluster.restored_keys)))
     if cluster.transfer_cuts:
@@ -381,7 +384,7 @@ def print_verdict(verdict: Verdict) -> None:
 
 
 def _call(act: Action) -> str:
-    if act.f in ("promise", "outage", "aimed", "budgets"):
+    if act.f in ("promise", "outage", "aimed", "budgets", "sessions"):
         return f"{act.f} ({act.option})"
     return f"{'' if act.strong else 'eventual '}{act.f} {' '.join(act.keys)}"
 

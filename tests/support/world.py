@@ -157,6 +157,7 @@ class World:
         store: StoreConfig | None = None,
         limits: Limits | None = None,
         merging: tuple[str, ...] = (),
+        other_stores: tuple[StoreConfig, ...] = (),
         members: int = 0,
         is_repair_held: bool = False,
     ):
@@ -168,6 +169,7 @@ class World:
         base = local(nodes)
         stores = {"default": store or StoreConfig("default", replicas=min(3, nodes))}
         stores |= {name: StoreConfig(name, type=name, replicas=min(3, nodes)) for name in merging}
+        stores |= {other.name: other for other in other_stores}
         self.config = Config(
             base.cluster_name,
             tuple(NodeConfig(node.id, node.host, node.port) for node in base.nodes),

@@ -17,7 +17,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from kvclient import Kv, KvError
+from kvclient import Kv, KvError, Overloaded
 from kvnode.core.model.row_key import name_of
 from kvnode.server import messages as m
 from kvnode.testing.checker.guarantees import violations
@@ -252,8 +252,12 @@ class AimedCheck:
             return a.may_change and a.return_s < b.call_s and is_healthy(a.call_s, b.return_s)
 
         yield from Conditions().wrong_failures(log.failures, ())
+        has_small_queue = "purge_keys_max" in scenario.cluster.limits
         for failure in log.failures:
-            if (call := failure.operation).is_final or is_healthy(call.call_s, failure.ended_s):
+            call = failure.operation
+            if has_small_queue and not call.is_read and isinstance(failure.error, Overloaded):
+                continue  # a few keys suffice to put its writers ahead of the purge (R230)
+            if call.is_final or is_healthy(call.call_s, failure.ended_s):
                 yield Finding("call fails on a healthy cluster", call.key, str(failure), [call])
         rule = ExtraRule("healthy", "Without a fault, a read or watch follows the only writer's writes.", is_current)
         setup = Setup(may_evict=lambda write, _: self.evictions.has_evicted(write), extra_rules=(rule,))

@@ -30,7 +30,9 @@ def has_oracle() -> bool:
 
 def without_patches(scenario: Scenario) -> Scenario:
     """Return the scenario without quick purges, small deduplication tables and tags, and with anti-entropy on."""
-    return replace(scenario, cluster=replace(scenario.cluster, gc_grace_s=0, outcomes=0, has_tags=False, compares=True))
+    sides = tuple(replace(side, gc_grace_s=max(side.gc_grace_s, 3600)) for side in scenario.cluster.side_stores)
+    cluster = replace(scenario.cluster, gc_grace_s=0, outcomes=0, has_tags=False, compares=True, side_stores=sides)
+    return replace(scenario, cluster=replace(cluster, indexes_early=False))
 
 
 class PassiveOracle(Oracle):

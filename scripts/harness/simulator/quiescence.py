@@ -18,12 +18,14 @@ from kvclient.errors import KvError
 from kvclient.wire.values import body_content, body_times, body_version
 from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import KeyState
-from kvnode.core.model.row_key import name_of
+from kvnode.core.model.row_key import name_of, store_of
 from kvnode.core.model.version import version_text
 from kvnode.core.paxos.register import visible_body
 from kvnode.testing.simulation.world import SimHost
+from scripts.harness.simulator.compiled import has_oracle
 from scripts.harness.simulator.faults import clocks_are_correct
 from scripts.harness.simulator.hints_only import enable_anti_entropy, find_exemption
+from scripts.harness.simulator.leak_check import check_leaks
 from scripts.harness.simulator.nemesis import Nemesis
 from scripts.harness.simulator.node_check import check_node
 from scripts.harness.simulator.restart_check import check_restart
@@ -92,8 +94,15 @@ class QuiescenceCheck:
         ttls_ms = [act.ttl_ms for acts in self._scenario.clients for act in acts]
         if any(ttls_ms):  # wait until every TTL has expired on the slowest clock
             await asyncio.sleep(max(ttls_ms) / 1000 + self._ahead_s + clock_behind_s(self._scenario))
-        if self._scenario.cluster.gc_grace_s:
-            await self._check_purges()
+        is_whole = all(host.is_serving for host in self._world.members) and not self._nemesis.damaged
+        has_purges = is_whole and self._scenario.cluster.gc_grace_s > 0  # a purge waits for all replicas
+        if has_purges:
+            await self._wait_for_purges()
+        if has_oracle():  # compiled objects do not list their attributes
+            hosts = [host for host in self._world.members if host.is_serving]
+            await check_leaks(hosts, is_whole=is_whole, extra_s=2 * self._ahead_s + clock_behind_s(self._scenario))
+        if has_purges:
+            await self._check_purges_last()
         await self._world.run_client("judge", self._make_final_reads)
         await self._write_everywhere()
         if self._allows_restart_check() and self._world.stream("revival?").random() < RESTART_CHECK_FRACTION:
@@ -139,19 +148,22 @@ class QuiescenceCheck:
                 fail_check("transaction is never resolved", ", ".join(left))
             await asyncio.sleep(POLL_S)
 
-    async def _check_purges(self) -> None:
-        """Check that every tombstone is purged from every disk, and that a restart does not bring it back.
+    async def _wait_for_purges(self) -> None:
+        """Check that every tombstone with a short `gc_grace` is purged from every disk.
 
-        A purge waits for all replicas, so the check is skipped if a node is down or corrupted. It allows extra time if
-        clocks were ahead, because a floor is never raised to a promise from the future (R36).
+        It allows extra time if clocks were ahead, because a floor is never raised to a promise from the future (R36).
         """
-        if not all(host.is_serving for host in self._world.members) or self._nemesis.damaged:
-            return
-        end_s = self._world.loop.now_s + self._scenario.cluster.gc_grace_s + PURGE_S + 2 * self._ahead_s
-        while left := self._tombstones():
+        cluster = self._scenario.cluster
+        kept = {side.name.encode() for side in cluster.side_stores if side.gc_grace_s > PURGE_S}
+        short_s = [side.gc_grace_s for side in cluster.side_stores if side.gc_grace_s <= PURGE_S]
+        end_s = self._world.loop.now_s + max([cluster.gc_grace_s, *short_s]) + PURGE_S + 2 * self._ahead_s
+        while left := self._tombstones(kept):
             if self._world.loop.now_s > end_s:
                 fail_check("tombstone is never purged", left)
             await asyncio.sleep(POLL_S)
+
+    async def _check_purges_last(self) -> None:
+        """Check that a restart of all nodes brings no purged key back."""
         for host in self._world.members:
             self._world.crash(host.index)
             self._nemesis.start(host.index)
@@ -159,12 +171,12 @@ class QuiescenceCheck:
         if differing := await self._wait_for_convergence(CONVERGENCE_S):
             fail_check("replicas differ after a restart", differing)
 
-    def _tombstones(self) -> str:
-        """Return a readable list of the tombstones and expired values that remain on any node, or ""."""
+    def _tombstones(self, kept: set[bytes]) -> str:
+        """Describe the tombstones and expired values that remain on any node outside the stores `kept`, if any."""
         left = []
         for host in self._world.members:
             for key, row in host.engine.scan(b"", b"\xff\xff"):
-                body = visible_body(_latest(host, key, row))
+                body = b"" if store_of(key) in kept else visible_body(_latest(host, key, row))
                 if body and (not body_content(body) or 0 < body_times(body)[0] <= host.clock.wall_ms()):
                     left.append(f"{name_of(key)!r} at {host.name}: {version_text(body_version(body))}")
         return "; ".join(left)

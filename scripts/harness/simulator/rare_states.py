@@ -53,7 +53,7 @@ def with_renewals(rng: random.Random, scenario: Scenario) -> Scenario:
     """Add renewals that a node misses, if the scenario has values that expire."""
     acts = [act for acts in scenario.clients for act in acts]
     has_expiry = any(act.f in ("promise", "aimed") or (act.ttl_ms and act.f != "lock") for act in acts)
-    if not (has_expiry and _allows_more_calls(scenario)):
+    if not (has_expiry and allows_more_calls(scenario)):
         return scenario
     at_ms = _AIMED_MS if scenario.cluster.cache_bytes else _start_ms(rng, scenario)
     node = rng.randrange(scenario.cluster.nodes)
@@ -65,7 +65,7 @@ def with_renewals(rng: random.Random, scenario: Scenario) -> Scenario:
 def with_return(rng: random.Random, scenario: Scenario) -> Scenario:
     """Add a node that misses new keys and returns, and a client that reads and deletes those keys."""
     cluster = scenario.cluster
-    if cluster.cache_bytes or not _allows_more_calls(scenario):
+    if cluster.cache_bytes or not allows_more_calls(scenario):
         return scenario
     at_ms, node = _start_ms(rng, scenario), rng.randrange(cluster.nodes)
     faults = (Fault("crash", at_ms, 250.0, (node,), ALL_GROUPS), Fault("slow disk", at_ms + 250.0, 2500.0, (node,), 60))
@@ -80,7 +80,7 @@ def with_return(rng: random.Random, scenario: Scenario) -> Scenario:
     return _with_client(larger, tuple(acts), faults)
 
 
-def _allows_more_calls(scenario: Scenario) -> bool:
+def allows_more_calls(scenario: Scenario) -> bool:
     """Return whether the scenario's checks allow further faults and eventual writes. `swarm` gives the reasons."""
     cluster = scenario.cluster
     has_one_outage = any(act.f in _ONE_OUTAGE for acts in scenario.clients for act in acts)

@@ -186,6 +186,11 @@ def make_config(cluster: Cluster) -> Config:
         stores[CACHE] = replace(store, name=CACHE, bytes_max=cluster.cache_bytes, when_full="evict")
     if cluster.queue_bytes:
         stores[QUEUE] = replace(store, name=QUEUE, bytes_max=cluster.queue_bytes)
+    for side in cluster.side_stores:
+        w = MAJORITY if side.w_is_majority else 1
+        stores[side.name] = replace(
+            store, name=side.name, w=w, gc_grace_s=side.gc_grace_s, bytes_max=side.bytes_max, when_full="refuse"
+        )
     if cluster.merges and not cluster.restored_keys:  # otherwise the backup declares them
         stores |= {name: replace(store, name=name, type=name) for name in TYPES}
     return Config("sim", nodes, Path("nowhere"), cluster.partitions, stores, Limits(**limits))
@@ -207,6 +212,9 @@ class Trial:
             kept_ms=kept_ms(is_purged=cluster.gc_grace_s > 0),
             grace_ms=1000 * cluster.gc_grace_s if clocks_are_correct(scenario) else 0,
         )
+        self.oracle.tombstones.other_graces_ms = {
+            side.name.encode(): 1000 * side.gc_grace_s for side in cluster.side_stores
+        }
         if cluster.durability == "os":
             self.world.watch(on_written=self._on_durable)
         else:
@@ -257,7 +265,9 @@ class Trial:
         cluster = self.scenario.cluster
         with (
             first_character_tags(is_on=cluster.has_tags),
-            short_timeouts(is_purged=cluster.gc_grace_s > 0, outcomes=cluster.outcomes),
+            short_timeouts(
+                is_purged=cluster.gc_grace_s > 0, outcomes=cluster.outcomes, indexes_early=cluster.indexes_early
+            ),
             small_chunks(self.scenario),
             small_pages(),
             small_batches(self.scenario),

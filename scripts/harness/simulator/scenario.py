@@ -13,6 +13,16 @@ import msgspec
 
 
 @dataclass(frozen=True)
+class SideStore:
+    """A further store whose settings differ from the default store's (`background_work`)."""
+
+    name: str
+    gc_grace_s: int
+    bytes_max: int = 0
+    w_is_majority: bool = False
+
+
+@dataclass(frozen=True)
 class Cluster:
     """The size and settings of a simulated cluster."""
 
@@ -64,6 +74,9 @@ class Cluster:
     """How often a sender or a receiver loses power during a transfer (`transfer_check`)."""
     w_is_majority: bool = False
     """Whether the stores have `w = "majority"` instead of `w = 1` (`majority_stores`)."""
+    side_stores: tuple[SideStore, ...] = ()
+    indexes_early: bool = False
+    """Whether the first row walk comes at once, and short waits are indexed like long ones (`short_timeouts`)."""
 
 
 @dataclass(frozen=True)
@@ -131,7 +144,7 @@ class Scenario:
     def keys(self) -> tuple[str, ...]:
         """The sorted keys that are restored or used, except those of locks, CRDTs and workloads with own checkers."""
         others = ("aimed", "backup", "budgets", "join", "ledger", "lock", "watch prefix", "promise", "expire", "outage")
-        acts = [act for acts in self.clients for act in acts if act.f not in others]
+        acts = [act for acts in self.clients for act in acts if act.f not in (*others, "sessions")]
         return tuple(sorted({key for act in acts for key in act.keys}.union(self.cluster.restored_keys)))
 
     @property

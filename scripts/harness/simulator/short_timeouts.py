@@ -37,16 +37,19 @@ EVICT_AFTER_MS: Final = 20
 
 
 @contextmanager
-def short_timeouts(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
+def short_timeouts(*, is_purged: bool, outcomes: int = 0, indexes_early: bool = False) -> Iterator[None]:
     """Patch the product's timeouts and limits for the duration of the context.
 
     `is_purged` also shortens the purge's waits. `outcomes` limits each key's deduplication table to that many entries,
-    half of which may be past their deadlines; 0 keeps the default.
+    half of which may be past their deadlines; 0 keeps the default. With `indexes_early`, the first row walk comes at
+    once, and the purge keeps a key in memory for less than the shortened gc_grace.
     """
     smaller = [(watch, "WAIT_S", WAIT_S), (reconfiguration, "_STEP_S", 0.05), *(_WAITS if is_purged else ())]
     smaller += [(live_rows, "RUN_MIN", 1), (row_walker, "RUN_MIN", 1), (row_walker, "_GATHER_S", 0.05)]
     if is_purged:
         smaller.append(_short_grace())
+    if indexes_early:
+        smaller += [(row_walker, "_FIRST_S", 0.1), *([(purge_queue, "_KEPT_MS", 400)] if is_purged else ())]
     if outcomes:
         smaller += [(dedup, "ENTRIES_MAX", outcomes), (dedup, "KEPT_LATE_MAX", outcomes // 2)]
         smaller += [(dedup, "EVICT_AFTER_MS", EVICT_AFTER_MS)]

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from scripts.harness.simulator import aimed, budget_check, faults, long_faults, promise_check, rare_states, sick_node
+from scripts.harness.simulator.background_work import with_background_work
 from scripts.harness.simulator.backup_check import with_backups
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.faults import CLOCK_FAULTS, PERMANENT
@@ -154,6 +155,8 @@ class Bias:
     """Fraction of the scenarios with expiry in which a node misses renewals (`rare_states`)."""
     return_fraction: float = 0.0
     """Fraction of the scenarios in which a node returns to keys that it has missed (`rare_states`)."""
+    background_fraction: float = 0.0
+    """Fraction of the scenarios that may get side stores, small limits and rare walks (`background_work`)."""
     w_is_majority: tuple[bool, ...] = (False,)
     """Whether the stores have `w = "majority"` instead of `w = 1`. The choices take turns, each for `BLOCK` seeds."""
 
@@ -172,6 +175,7 @@ ORDINARY: Final = replace(
     cut_transfers_fraction=0.4,
     renewal_fraction=0.8,
     return_fraction=0.3,
+    background_fraction=0.7,
 )
 """The bias of a campaign without a mutant."""
 
@@ -182,6 +186,9 @@ def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
         scenario = draw(seed, replace(bias, w_is_majority=NO_BIAS.w_is_majority))
         is_majority = bias.w_is_majority[seed // BLOCK % len(bias.w_is_majority)]
         return with_majority(random.Random(f"majority {seed}"), scenario) if is_majority else scenario
+    if bias.background_fraction:
+        scenario, rng = draw(seed, replace(bias, background_fraction=0.0)), random.Random(f"background {seed}")
+        return with_background_work(rng, scenario) if rng.random() < bias.background_fraction else scenario
     if bias.renewal_fraction:
         scenario, rng = draw(seed, replace(bias, renewal_fraction=0.0)), random.Random(f"renewals {seed}")
         return rare_states.with_renewals(rng, scenario) if rng.random() < bias.renewal_fraction else scenario

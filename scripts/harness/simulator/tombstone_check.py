@@ -15,6 +15,7 @@ from typing import NoReturn
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
 from kvnode.core.model.hlc import timestamp_to_ms
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
+from kvnode.core.model.row_key import store_of
 from kvnode.core.model.version import ballot_ms, ballot_text, version_text, version_timestamp
 from scripts.harness.simulator.violation import fail_check
 
@@ -76,6 +77,8 @@ class TombstoneChecker:
         unreliable.
         """
         self.replicas, self._grace_ms = replicas, grace_ms
+        self.other_graces_ms: dict[bytes, int] = {}
+        """The stores whose tombstones must be kept for another time than `grace_ms`."""
         self._states: dict[bytes, PurgeState] = {}
         self.count = 0
         """Number of tombstone rows removed so far."""
@@ -115,12 +118,19 @@ class TombstoneChecker:
         if key_state.anchored_ms and not is_streamed:
             state.anchored.setdefault(ballot, {}).setdefault(replica, key_state.anchored_ms)
         if key_state.settled:
-            self._on_settled(state, replica, name, disks, key_state, now_ms)
+            self._on_settled(state, replica, key, name, disks, key_state, now_ms)
         if state.purged:
             self.check_not_resurrected(replica, key, name, before, key_state)
 
     def _on_settled(
-        self, state: PurgeState, replica: int, name: str, disks: dict[int, KeyState], key_state: KeyState, now_ms: float
+        self,
+        state: PurgeState,
+        replica: int,
+        key: bytes,
+        name: str,
+        disks: dict[int, KeyState],
+        key_state: KeyState,
+        now_ms: float,
     ) -> None:
         """Check that all N replicas had anchored a newly settled tombstone for at least gc_grace (R35)."""
         ballot, bit = key_state.committed_ballot, 1 << replica
@@ -133,7 +143,8 @@ class TombstoneChecker:
         if len(anchored.keys() | above) < self.replicas:
             text = f"{name}, {ballot_text(ballot)} at replica {replica}; anchored at {sorted(anchored)}"
             fail_check("tombstone settled before all replicas anchored it", text)
-        if self._grace_ms and now_ms - max(anchored.values(), default=now_ms) < self._grace_ms:
+        grace_ms = self.other_graces_ms.get(store_of(key), self._grace_ms)
+        if self._grace_ms and now_ms - max(anchored.values(), default=now_ms) < grace_ms:
             fail_check("tombstone settled before gc_grace", f"{name}, {ballot_text(ballot)} at replica {replica}")
 
     def check_not_resurrected(self, replica: int, key: bytes, name: str, before: KeyState, key_state: KeyState) -> None:

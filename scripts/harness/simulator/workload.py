@@ -28,6 +28,7 @@ from kvnode.testing.simulation.loop import EPOCH_S
 from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.majority_writes import Promised, in_majority_store
 from scripts.harness.simulator.aimed import AimedCheck
+from scripts.harness.simulator.background_work import run_sessions
 from scripts.harness.simulator.backup_check import BackupWorkload
 from scripts.harness.simulator.budget_check import run_budgets
 from scripts.harness.simulator.crdt_check import CrdtWorkload
@@ -209,7 +210,7 @@ class Worker:
             await _CALLS[act.f](self, act, act.keys[0])
         if act.f == "lock":
             return  # holding and releasing a lock has no time limit while the holder is alive
-        if act.f in ("promise", "expire", "outage", "aimed", "budgets"):
+        if act.f in ("promise", "expire", "outage", "aimed", "budgets", "sessions"):
             return  # they consist of several calls
         if act.option == "delete prefix":
             return  # its timeout applies to each page
@@ -447,6 +448,10 @@ class Worker:
         """Fill and empty the stores that have a budget, around the scenario's outage."""
         await run_budgets(self._kv, self._context.promises.began_s)
 
+    async def sessions(self, act: Action, key: str) -> None:
+        """Write or delete many keys of a side store."""
+        await run_sessions(self._kv, act, self._value())
+
     async def aimed(self, act: Action, key: str) -> None:
         """Start an episode that aims calls at a step of a background protocol."""
         self._observer = self._observer or await self._connect()
@@ -638,4 +643,5 @@ _CALLS: Final[dict[str, Callable[[Worker, Action, str], Awaitable[None]]]] = {
     "outage": Worker.outage,
     "aimed": Worker.aimed,
     "budgets": Worker.budgets,
+    "sessions": Worker.sessions,
 }

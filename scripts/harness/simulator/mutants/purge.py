@@ -18,6 +18,7 @@ from kvnode.server.cluster.view import View
 from kvnode.server.coordinator import optimistic_reads
 from kvnode.server.coordinator.eventual import read_fanout, reads
 from kvnode.server.repair.anti_entropy import responder
+from kvnode.server.repair.due_index import DueIndex
 from kvnode.server.repair.index_pruner import IndexPruner
 from kvnode.server.repair.purge import Purge
 from kvnode.server.repair.purge_roles import PurgeRoles
@@ -26,6 +27,7 @@ from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.batch_acks import BatchAcks
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.tombstones import ACK_BYTES, Tombstones
+from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -39,6 +41,31 @@ def new_primary_waits_for_the_full_walk(patch: Patcher) -> None:
 
 def index_is_never_pruned(patch: Patcher) -> None:
     patch.setattr(IndexPruner, "request", lambda pruner: None)
+
+
+def index_loses_distant_keys(patch: Patcher) -> None:
+    add = DueIndex.add
+
+    def near_only(self: Any, key: bytes, due_ms: int, *, holds_value: bool) -> bool:
+        return due_ms > WALL_EPOCH_MS + 86_400_000 or add(self, key, due_ms, holds_value=holds_value)
+
+    patch.setattr(DueIndex, "add", near_only)
+
+
+def freeing_keeps_its_bytes(patch: Patcher) -> None:
+    """The bytes of a value are never returned if a round on a quorum takes over from the purge's own."""
+    free_by_quorum = Purge._free_by_quorum
+
+    def mutated(self: Any, key: bytes, size_bytes: int) -> None:
+        self._running_bytes += size_bytes
+        free_by_quorum(self, key, size_bytes)
+
+    patch.setattr(Purge, "_free_by_quorum", mutated)
+
+
+def all_stores_have_the_default_grace(patch: Patcher) -> None:
+    settle_after_ms_in = View.settle_after_ms_in
+    patch.setattr(View, "settle_after_ms_in", lambda view, store: settle_after_ms_in(view, view.stores["default"]))
 
 
 def expiry_skips_its_prepare(patch: Patcher) -> None:

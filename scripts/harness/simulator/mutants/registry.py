@@ -184,6 +184,19 @@ PURGES: Final = Bias(
 )
 """Keys that are deleted and then left idle, so that they are purged while faults are active."""
 PURGES_WITH_OUTAGES: Final = replace(PURGES, faults=("crash", "partition", "stop"), fault_count=6)
+SIDE_STORES: Final = replace(
+    PURGES,
+    shapes=((3, 3, 2, 2),),
+    faults=(),
+    horizon_ms=3000.0,
+    limits={"link_silence_s": 1.0},
+    background_fraction=1.0,
+)
+"""Most runs have stores with their own `gc_grace`, and sessions that wait in the due index."""
+MOVED_SESSIONS: Final = Bias(
+    shapes=((3, 3, 2, 2),), faults=(), operations=10, horizon_ms=3000.0, changes=2, background_fraction=1.0
+)
+"""The ring changes while sessions wait in the due index."""
 PURGES_WITH_MISSES: Final = replace(
     PURGES, faults=("partition",), fault_count=10, has_anti_entropy=False, limits={"hint_bytes_max": 0}
 )
@@ -513,6 +526,11 @@ MUTANTS: Final = (
     Mutant(
         purge.purge_round_ignores_what_replicas_hold, "R149", "a purge deletes a new value", bias=PURGES_WITH_MISSES
     ),
+    Mutant(purge.all_stores_have_the_default_grace, "R35, R37", RESURRECTED, 40, SIDE_STORES),
+    Mutant(purge.index_loses_distant_keys, "R254", "an expired value stays", 40, SIDE_STORES),
+    Mutant(purge.new_primary_waits_for_the_full_walk, "R254", "an expired value stays", 60, MOVED_SESSIONS),
+    Mutant(purge.index_is_never_pruned, "R254", "an index entry outlasts its key", 60, MOVED_SESSIONS),
+    Mutant(purge.freeing_keeps_its_bytes, "R95", "values are no longer freed", 20, RENEWALS),
     Mutant(purge.purge_skips_settle_step, "R35", RESURRECTED, bias=PURGES),
     Mutant(purge.purge_skips_grace_period, "R35, R37", RESURRECTED, bias=PURGES),
     Mutant(purge.restart_loses_floors, "R36", RESURRECTED, bias=replace(PURGES, faults=("crash",), fault_count=14)),
