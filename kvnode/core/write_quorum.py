@@ -67,6 +67,10 @@ class WriteAcks:
         self.awaited &= ~(1 << replica)
         self.may_be_kept = True
 
+    def forgo_new_replicas(self) -> None:
+        """Let the old replicas suffice during a membership change, as they must for a write with w="any"."""
+        self._voters = self._voters.old
+
     def abandon(self) -> None:
         """Stop waiting for the outstanding replies."""
         self.may_be_kept = self.may_be_kept or self.awaited != 0

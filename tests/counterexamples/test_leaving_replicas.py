@@ -6,8 +6,8 @@ Three nodes replicate every key, and the node d replaces c. The search's family 
 from __future__ import annotations
 
 import pytest
-from support.fixed_schedules import Case, both_ways, catch, claim, finished, isolated, read_local, settle, write
-from support.membership_changes import STREAMING, four
+from support.fixed_schedules import Case, both_ways, catch, claim, finished, put, read_local, settle, watch, write
+from support.membership_changes import STREAMING, MembershipWorld, four
 from support.world import name_of
 
 from kvnode.config import StoreConfig
@@ -61,23 +61,37 @@ def a_replica_in_the_joint_ring_does_not_vote_in_the_next() -> None:
     claim(not is_acknowledged or value == b"new", "a read misses a write with W = N")
 
 
-def _crosses_end_of_change(is_ahead: bool) -> None:
-    world, a, b, _, d = joint()
-    world.finish_change(*([a] if is_ahead else [b, d]))
+def _reaches_the_other_ring(world, a: int, *others: int) -> None:
     catch(world, m.Ring, optional=True)
     write(world, b"new", a)
     world.run()
-    stored = [world.register(index, "k").latest.overlay.endswith(b"new") for index in (b, d)]
-    claim(stored == [True, True], "a strong write at another replica could hide the put until its hint arrives")
+    stored = [world.register(index, "k").latest.overlay.endswith(b"new") for index in others]
+    claim(all(stored), "a strong write at another replica could hide the put until its hint arrives")
 
 
-@pytest.mark.reaches("entry-crosses-end-of-change")
+def a_write_of_the_old_ring_reaches_the_joint_one() -> None:
+    world, a, b, c, d = four()
+    world.exchange(c, d, b, c, d)
+    _reaches_the_other_ring(world, a, b, c)
+
+
+def a_write_of_the_joint_ring_reaches_the_old_one() -> None:
+    world, a, b, c, d = four()
+    world.exchange(c, d, a, d)
+    _reaches_the_other_ring(world, a, b, c)
+
+
+@pytest.mark.reaches("entry-from-adjacent-ring")
 def a_write_of_the_joint_ring_reaches_the_next() -> None:
-    _crosses_end_of_change(is_ahead=False)
+    world, a, b, _, d = joint()
+    world.finish_change(b, d)
+    _reaches_the_other_ring(world, a, b, d)
 
 
 def a_write_of_the_next_ring_reaches_the_joint_one() -> None:
-    _crosses_end_of_change(is_ahead=True)
+    world, a, b, _, d = joint()
+    world.finish_change(a)
+    _reaches_the_other_ring(world, a, b, d)
 
 
 def _with_only_copy_on_the_leaving_replica():
@@ -85,7 +99,8 @@ def _with_only_copy_on_the_leaving_replica():
     catch(world, m.TreeRoots, m.Hints, optional=True)
     world.exchange(c, d, a, b, d)
     streams = catch(world, *STREAMING, source=c)
-    write(world, b"new", c)  # the others reject it, because they have the joint ring
+    catch(world, m.Entry, source=c)
+    write(world, b"new", c)
     world.adopt(world.membership, c)
     world.end()
     return world, streams, d
@@ -110,8 +125,10 @@ CASES = [
     Case("R41", a_leaving_replica_needs_a_new_one, mutants.leaving_replica_acknowledges_alone),
     Case("R41", a_leaving_replica_does_not_serve_an_outdated_copy, mutants.leaving_replica_skips_ring_check),
     Case("R40", a_replica_in_the_joint_ring_does_not_vote_in_the_next, mutants.joint_replica_votes_in_next_ring),
-    Case("R40", a_write_of_the_joint_ring_reaches_the_next, mutants.end_of_change_rejects_eventual_writes),
-    Case("R40", a_write_of_the_next_ring_reaches_the_joint_one, mutants.end_of_change_rejects_eventual_writes),
+    Case("R40", a_write_of_the_old_ring_reaches_the_joint_one, mutants.adjacent_ring_rejects_eventual_writes),
+    Case("R40", a_write_of_the_joint_ring_reaches_the_old_one, mutants.adjacent_ring_rejects_eventual_writes),
+    Case("R40", a_write_of_the_joint_ring_reaches_the_next, mutants.adjacent_ring_rejects_eventual_writes),
+    Case("R40", a_write_of_the_next_ring_reaches_the_joint_one, mutants.adjacent_ring_rejects_eventual_writes),
     Case("R42", a_change_waits_for_the_streams_of_a_healthy_node, mutants.change_does_not_wait_for_streams),
     Case("R42", a_change_does_not_wait_for_stalled_streams, mutants.change_waits_for_stalled_streams),
 ]
@@ -140,13 +157,43 @@ def test_a_leaving_replica_answers_promptly_without_the_new_ones(failure) -> Non
     assert call.value == b"old"
 
 
-def test_a_leaving_replica_takes_a_write_for_any_node_without_the_new_ones() -> None:
+def test_the_check_leaves_time_for_a_read_with_a_short_timeout() -> None:
+    world, _, _, c, _ = joint(store=TO_ALL)
+    catch(world, m.ReadBatch, source=c)
+    for _ in range(5):  # at different moments between two ticks
+        assert finished(world, world.get("k", c, strong=False, timeout_ms=20), 0.03).value == b"old"
+
+
+@pytest.mark.parametrize("failure", ["cut off", "silent", "full"])
+def test_a_leaving_replica_takes_a_write_for_any_node_without_the_new_ones(failure) -> None:
     world, a, b, c, d = joint()
-    with isolated(world, a, b, d):
-        assert finished(world, world.write("k", b"one", c)).outcome == "not applied"
-        assert finished(world, world.write("k", b"any", c, w=0)).kind is m.Applied
-    world.run(2.0)
-    assert read_local(world, a) == b"any"
+    for index in (a, b, d):
+        if failure == "cut off":
+            world.cut(c, index)
+        elif failure == "silent":
+            world.hold(c, index)
+        else:
+            world.hosts[index].node.engine.writable = False
+    stamp = finished(world, world.request(c, m.GetTimestamp, name_of("k"), 1000, b""), 0.5).reply.stamp
+    assert finished(world, world.write("k", b"any", c, w=0, stamp=stamp, timeout_ms=1000), 0.5).kind is m.Applied
+    assert finished(world, world.write("k", b"one", c, timeout_ms=1000)).kind is m.Failed
+
+
+def test_a_write_for_any_node_first_waits_for_a_new_replica() -> None:
+    world, _, _, c, _ = joint()
+    catch(world, m.Entry, source=c)
+    call = world.write("k", b"any", c, w=0)
+    world.run(0.1)
+    assert call.reply is None
+
+
+def test_a_change_waits_for_streams_that_are_slow_but_go_on() -> None:
+    world, _, _ = _with_only_copy_on_the_leaving_replica()
+    for _ in range(4):
+        for host in world.hosts:
+            host.node.background.streaming._order.batches += 1
+        world.run(5.0)
+    assert world.membership.is_joint
 
 
 def test_a_former_replica_stores_no_write_of_the_joint_ring() -> None:
@@ -165,3 +212,16 @@ def test_a_change_does_not_wait_for_a_node_that_is_down() -> None:
     world.exchange(c, d, a, b, d)
     world.end()
     assert not world.membership.is_joint
+
+
+def test_a_write_to_half_of_the_replicas_checks_the_ring_too() -> None:
+    """Only a majority asks the other replicas for their versions (R178)."""
+    world = MembershipWorld(4, store=StoreConfig("default", replicas=4, w=4))
+    world.exchange(0, 4, *range(5))
+    settle(world)
+    world.finish_change(1, 2, 3, 4)
+    put(world, b"earlier", 1, w=4)
+    entries = watch(world, m.Entry)
+    world.write("k", b"later", 0, w=2)
+    world.run(0.1)
+    assert not entries  # a version from the copy of node 0 would lose to the earlier put

@@ -4,7 +4,7 @@ A request is *placed* when it starts: `Admission` looks up the key's replicas in
 *epoch*. The ring can change during any wait. The placement is then outdated in two ways. Its quorums need not overlap
 the new ones, and this node may have lost the key, so that its own row is stale or already dropped.
 
-Replicas refuse messages from another epoch, so votes of two rings never mix. This module has the coordinator's part:
+Replicas refuse messages from another epoch, apart from some eventual writes. This module has the coordinator's part:
 
     The work                      What happens to it                                       Decided by
     a request without an effect   It starts again at `Admission`, which may forward it.    `may_continue`

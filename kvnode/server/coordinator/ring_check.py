@@ -5,18 +5,20 @@ n4. n4 may adopt the next ring first, and acknowledge a put with W = N that neve
 stale, and a put there would get too low a version. So n3 first asks whether n4 is still in the joint ring. If it is
 not, the next ring is on its way to n3, which then forwards the request.
 
-The check never fails a request. If no new replica confirms the ring promptly, the local copy answers.
+If no new replica confirms the ring promptly, the local copy answers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 from kvnode.core.marks import mark
 from kvnode.core.quorum import Voters
 from kvnode.server import messages as m
-from kvnode.server.cluster.rpc import MOVED_S, NEXT_REPLY, Rpc, RpcTable, Steps, sleep
+from kvnode.server.cluster.peers import Peers
+from kvnode.server.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Rpc, RpcTable, Steps, sleep
 from kvnode.server.cluster.view import Placement, View
 from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.ring_change import is_from_other_ring
@@ -24,6 +26,11 @@ from kvnode.server.coordinator.ring_change import is_from_other_ring
 WAIT_S: Final = 0.25
 """The longest wait for a new replica, apart from two round trips to it."""
 _NO_KEYS: Final[list[tuple[bytes]]] = []
+
+
+def wait_s(peers: Peers) -> float:
+    """Return how long a leaving replica waits for a new one if it can do without."""
+    return WAIT_S + 2 * max([peers.round_trip_s(index) for index in peers.view.others], default=0.0)
 
 
 def is_due(view: View, placement: Placement) -> bool:
@@ -36,13 +43,15 @@ def is_due(view: View, placement: Placement) -> bool:
     return needs_check and placement.voters.is_leaving(view.local_bit)
 
 
-def relies_on_one_copy(message: m.Message) -> bool:
+def relies_on_own_copy(message: m.Message, voters: Voters) -> bool:
     """Return whether a request for one key may take its result or its version from the local copy alone."""
     if isinstance(message, m.Get):
         return not message.strong and message.r <= 1
-    if isinstance(message, m.Write):
-        return not message.stamp and message.w <= 1
-    return isinstance(message, m.GetTimestamp) or (isinstance(message, m.Merge) and message.w <= 1)
+    if isinstance(message, m.Write) and message.stamp:
+        return False
+    if isinstance(message, m.Write | m.Merge | m.GetQuorumTimestamp):  # only a majority is asked first (R178, R220)
+        return message.w <= 1 or not voters.is_majority(message.w)
+    return isinstance(message, m.GetTimestamp)
 
 
 def check(
@@ -55,10 +64,16 @@ def check(
     mark("leaving-replica-checks-ring")
     peers = rpcs.peers
     sets = {placement.voters for placement in placements}
-    trip_s = max([peers.round_trip_s(index) for index in peers.view.others], default=0.0)
-    until_s = min(rpcs.batcher.now_s() + WAIT_S + 2 * trip_s, request.started_s + timeout_s / 2)
+    now_s = rpcs.batcher.now_s()
+    until_s = min(now_s + wait_s(peers), request.started_s + timeout_s / 2)
     rpc = rpcs.begin(request)
+    rpcs.pause(partial(_expire, rpc), until_s - now_s)  # the node's next tick could come after the request's deadline
     rpc.run(_ask(rpcs, rpc, sets, until_s, resume))
+
+
+def _expire(rpc: Rpc) -> None:
+    if rpc.pending:
+        rpc.notify((-1, EXPIRED))
 
 
 def _ask(rpcs: RpcTable, rpc: Rpc, sets: set[Voters], until_s: float, resume: Callable[[], None]) -> Steps:
@@ -75,9 +90,9 @@ def _ask(rpcs: RpcTable, rpc: Rpc, sets: set[Voters], until_s: float, resume: Ca
             if isinstance(reply, m.BatchReply):
                 sets = {voters for voters in sets if not voters.joining >> index & 1}
             rings_differ = rings_differ or is_from_other_ring(reply)
-            if not sets:
-                break
-        if not (sets and rings_differ):
+            if not sets or reply is EXPIRED:
+                return resume()
+        if not rings_differ:
             break
         yield from sleep(MOVED_S)  # the node with the older ring needs time to adopt the newer one
-    resume()
+    return resume()

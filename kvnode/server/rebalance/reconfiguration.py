@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from kvclient.wire import codes
 from kvclient.wire.admin_replies import ChangeReply
-from kvclient.wire.status import DISK_FULL
+from kvclient.wire.status import CATCHING_UP, DISK_FULL, SLOW_LOOP
 from kvclient.wire.values import NO_VERSION, TAG_BYTES, Ballot, content_pack
 from kvnode.core import membership, placement, ring_description
 from kvnode.core.membership import Candidate, ChangeRejected, Epoch, NothingToChange
@@ -43,12 +43,12 @@ _PROPOSE_MS: Final = 5000
 _WITHOUT_QUORUM_S: Final = 30.0
 """A change is aborted automatically after it has left some key without a quorum for this long."""
 _STALLED_S: Final = 10.0
-"""A change that is otherwise complete stops waiting for the remaining streams once none has finished for this long."""
+"""A change that is otherwise complete stops waiting for the remaining streams once they have stalled for this long."""
 _SHOWN: Final = ("epoch", "have", "wanted", "leaving", "bytes", "keys", "received_bytes", "filled", "to_fill")
 """The fields of a node's progress report that are passed on to the CLI."""
 
-_UNKNOWN: Final = 1 << 62
-"""Stands for the unfinished streams of a node that has not reported in the joint ring."""
+_KEEPS_STREAMING: Final = ("", CATCHING_UP, SLOW_LOOP)
+"""The causes of degradation with which a change still waits for a node. The transfer itself can cause them."""
 
 Reports = dict[str, dict[str, Any]]
 
@@ -85,10 +85,10 @@ class Reconfiguration:
         The change is aborted once this is more than `_WITHOUT_QUORUM_S` ago.
         """
         self.stalled_s = _STALLED_S
-        self._unsent: tuple[int, dict[str, int]] = (0, {})
-        """The epoch, and the least number of unfinished streams that each node has reported in it."""
+        self._batches: tuple[int, dict[str, int]] = (0, {})
+        """The epoch, and the greatest number of streamed batches that each node has reported in it."""
         self._streamed_s = 0.0
-        """The monotonic time at which `_unsent` last changed."""
+        """The monotonic time at which `_batches` last changed."""
 
     # -- progress reports
 
@@ -96,7 +96,7 @@ class Reconfiguration:
         """Return this node's epoch, its streaming and cleanup progress, and the nodes that have asked it to join."""
         received, total = self._streaming.progress()
         candidates = self._identities.candidates()
-        unsent = self._streaming.unsent(self._healthy()) if self._view.membership.is_joint else 0
+        unsent = self._streaming.unsent(self._usable()) if self._view.membership.is_joint else 0
         if not unsent:
             self._view.has_streamed = True  # this report may end the change
         return {
@@ -105,6 +105,7 @@ class Reconfiguration:
             "have": received,
             "wanted": total,
             "unsent": unsent,
+            "sent_batches": self._streaming.sent_batches,
             **self._streaming.transferred(),
             "leaving": len(self._streaming.leaving),
             "bytes": self._streaming.stored_bytes,
@@ -115,12 +116,12 @@ class Reconfiguration:
             ],
         }
 
-    def _healthy(self) -> int:
-        """Return the bitmask of the nodes that respond and are not degraded."""
+    def _usable(self) -> int:
+        """Return the bitmask of the nodes that respond, and report no fault that would hold up a stream."""
         peers = self._peers
-        degraded = [at for at in self._view.others if peers.health_table.rows[at].degraded]
-        degraded += [self._view.local] if peers.health.degraded else []
-        return peers.responsive & ~sum(1 << at for at in degraded)
+        causes = {at: peers.health_table.rows[at].degraded for at in self._view.others}
+        causes[self._view.local] = peers.health.degraded
+        return peers.responsive & sum(1 << at for at, cause in causes.items() if cause in _KEEPS_STREAMING)
 
     def _gather(self, rpc: Rpc, wait_s: float = REPORT_S) -> Waiting[Reports]:
         """Collect the progress reports of this node and of all peers that reply, by node name."""
@@ -436,29 +437,26 @@ class Reconfiguration:
         return all(not voters.joining or voters.can_finish_change(whole) for voters in self._view.voters)
 
     def _awaits_streams(self, reports: Reports) -> bool:
-        """Return whether a healthy node may still hold the only copy of an eventual write that it must stream (R42)."""
+        """Return whether a node that is still streaming may hold the only copy of an eventual write (R42)."""
         number = self._view.membership.number
         now_s = self._clock.monotonic_s()
-        if self._unsent[0] != number:
-            self._unsent, self._streamed_s = (number, {}), now_s
-        least = self._unsent[1]
+        if self._batches[0] != number:
+            self._batches, self._streamed_s = (number, {}), now_s
+        most = self._batches[1]
         streaming = self._still_streaming(reports)
-        for name, unsent in streaming.items():
-            if unsent < least.get(name, inf):
-                least[name], self._streamed_s = unsent, now_s
+        for name in streaming:
+            if (batches := reports.get(name, {}).get("sent_batches", 0)) > most.get(name, 0):
+                most[name], self._streamed_s = batches, now_s
         return bool(streaming) and now_s < self._streamed_s + self.stalled_s
 
-    def _still_streaming(self, reports: Reports) -> dict[str, int]:
-        """Return the healthy nodes that have unfinished streams, with their number if it is known."""
+    def _still_streaming(self, reports: Reports) -> list[str]:
+        """Return the usable nodes that have not reported the end of their streams. Release 0.12 reports no streams."""
         view = self._view
-        healthy = self._healthy()
-        counts = {}
-        for node in view.membership.ring.nodes:
-            if node.id in view.names and healthy >> view.names.index(node.id) & 1:
-                report = reports.get(node.id)
-                is_known = report is not None and report["epoch"] == view.membership.number
-                counts[node.id] = report.get("unsent", 0) if report and is_known else _UNKNOWN  # 0.12 reports none
-        return {name: count for name, count in counts.items() if count}
+        usable = self._usable()
+        number = view.membership.number
+        done = {name for name, report in reports.items() if report["epoch"] == number and not report.get("unsent")}
+        old = {node.id for node in view.membership.ring.nodes}
+        return [name for index, name in enumerate(view.names) if usable >> index & 1 and name in old - done]
 
     def _blocks_quorum(self, reports: Reports) -> bool:
         """Return whether the membership change has left some key without a quorum for too long.
@@ -536,7 +534,8 @@ def _progress(number: int, epoch: int) -> m.Progress:
 
 def _checked(stats: dict[str, Any]) -> dict[str, Any]:
     """Validate and return a peer's progress report. Raises MessageError if it is malformed."""
-    numbers = [stats.get("unsent", 0), *(stats.get(field) for field in ("epoch", "have", "wanted", "leaving"))]
+    numbers = [stats.get(field) for field in ("epoch", "have", "wanted", "leaving")]
+    numbers += [stats.get(field, 0) for field in ("unsent", "sent_batches")]
     if any(type(number) is not int for number in numbers) or type(stats.get("ids")) is not dict:
         raise m.MessageError("progress report has missing or invalid counters or node ids")
     if type(promised := stats.get("promised")) is not bytes or (promised and not is_ballot(promised)):

@@ -32,6 +32,9 @@ class StreamOrder:
         """Maps each receiving node's index to the number of streams that are running to it."""
         self.unsent: Counter[int] = Counter()
         """For each receiving node, the number of partitions that it has not got yet."""
+        self.batches = 0
+        """The number of batches that have been streamed, without repetitions."""
+        self._reached: dict[tuple[int, int], bytes] = {}
         self._empty: dict[int, int] = {}
         """Maps each partition to the bitmask of the new replicas to which it must still be streamed.
 
@@ -52,6 +55,12 @@ class StreamOrder:
                 self._staying[partition] = [index for index in receivers if index not in empty]
             for index in empty or receivers:
                 self.ready[index].append(partition)
+
+    def note_batch(self, partition: int, index: int, start: bytes) -> None:
+        """Record that node `index` has the batch of `partition` that begins at the row key `start`."""
+        if start > self._reached.get((partition, index), b""):
+            self._reached[partition, index] = start
+            self.batches += 1
 
     def release(self, partition: int, index: int) -> list[int]:
         """Record that the stream of `partition` to the new replica `index` has finished or been postponed.

@@ -270,6 +270,11 @@ class Streaming:
         order = self._order or StreamOrder(self._view)
         return sum(count for index, count in order.unsent.items() if receivers >> index & 1)
 
+    @property
+    def sent_batches(self) -> int:
+        """The number of batches that this node has streamed in the current ring."""
+        return self._order.batches if self._order else 0
+
     def _add_streams(self, order: StreamOrder, index: int) -> None:
         for _ in range(min(len(order.ready[index]), STREAMS_PER_NODE - order.streams[index])):
             order.streams[index] += 1
@@ -289,7 +294,7 @@ class Streaming:
         yield from sleep(0.0)  # a stream that starts another must not run it
         while partitions and delivery.rpc.epoch == self._view.epoch:
             partition = partitions.popleft()
-            outcome = yield from self._stream_partition(delivery, partition)
+            outcome = yield from self._stream_partition(delivery, partition, order)
             if delivery.rpc.epoch != self._view.epoch:
                 return
             if outcome is _Outcome.DONE:
@@ -314,7 +319,7 @@ class Streaming:
         for other in order.release(partition, index):
             self._add_streams(order, other)
 
-    def _stream_partition(self, delivery: Delivery, partition: int) -> Waiting[_Outcome]:
+    def _stream_partition(self, delivery: Delivery, partition: int, order: StreamOrder) -> Waiting[_Outcome]:
         """Stream this node's state of one partition to a new replica."""
         peer = self._rpcs.peers.nodes[delivery.index]
         promised = self._promised
@@ -344,6 +349,7 @@ class Streaming:
                     summary = self._batches.remember(start, selection, batch)
                 if not (yield from self._send(delivery, batch, split_fingerprints(held))):
                     return _Outcome.FAILED
+            order.note_batch(partition, delivery.index, start)
             start = summary.following
             promised = max(promised, summary.promised)
         if self._may_have_restarted(delivery.index, losses):
@@ -430,7 +436,7 @@ class Streaming:
 
     # -- receiving
 
-    def on_check(self, link: Link, message: m.CheckRows) -> None:
+    def on_check(self, link: Link, message: m.CheckRows, waited_s: float = 0.0) -> None:
         """Compare the digest of a batch of rows that another node offers with this node's own rows (R143).
 
         Reply with the same digest if they match, and otherwise with a hash of each local key in the batch.
@@ -444,8 +450,8 @@ class Streaming:
         if not self._acceptor.takes(link, number, message.epoch, frees_space=True):
             return
         if not self._batches.holds(digest):
-            if rest_s := self._budget.rest_s():
-                self._rpcs.pause(partial(self._check_again, link, message), rest_s)
+            if (rest_s := self._budget.rest_s()) and waited_s < _CHECK_S / 2:
+                self._rpcs.pause(partial(self._check_again, link, message, waited_s + rest_s), rest_s)
                 return
             began_s = self._clock.monotonic_s()
             if link.index < 0 or not self._may_fill(partition, link.index, began_s):
@@ -459,9 +465,9 @@ class Streaming:
             self._budget.rest_after(began_s)
         self._responder.reply(link, m.Digest(number, digest), len(digest), 0)
 
-    def _check_again(self, link: Link, message: m.CheckRows) -> None:
+    def _check_again(self, link: Link, message: m.CheckRows, waited_s: float) -> None:
         if link.is_open and not self._rpcs.is_stopped:
-            self.on_check(link, message)
+            self.on_check(link, message, waited_s)
 
     def is_filling(self, key: bytes) -> bool:
         """Return whether this node is still receiving its first copy of the partition of a row key."""

@@ -662,8 +662,8 @@ class Acceptor:
         The request is rejected if `epoch` is another ring's, or if the disk is full or too slow. As an exception, a
         full disk accepts a request that only deletes, if this node stores at least one of its keys.
         """
-        if epoch != self._view.epoch and self._crosses_end_of_change(number, epoch, keys):
-            mark("entry-crosses-end-of-change")
+        if epoch != self._view.epoch and self._takes_from_adjacent_ring(number, epoch, keys):
+            mark("entry-from-adjacent-ring")
             epoch = self._view.epoch
         frees_space = (
             self.disk.is_write_stalled
@@ -672,18 +672,18 @@ class Acceptor:
         )
         return self.takes(link, number, epoch, frees_space=frees_space)
 
-    def _crosses_end_of_change(self, number: int, epoch: int, keys: list[bytes]) -> bool:
-        """Return whether this replica stores eventual writes although only it or their sender has ended a change (R40).
+    def _takes_from_adjacent_ring(self, number: int, epoch: int, keys: list[bytes]) -> bool:
+        """Return whether this replica stores eventual writes of the ring just before or after its own (R40).
 
-        As a hint, a write would arrive so late that another client's strong write could hide it. A node that is still
-        in the joint ring only takes writes that need no reply: its vote would let a write with W = N succeed while it
-        confirms the joint ring to a leaving replica (R41).
+        As a hint, a write would arrive so late that another client's strong write could hide it. Only a write that
+        needs no reply (the number 0) is no vote, and so is safe in any direction.
         """
         view = self._view
-        if view.membership.is_joint:
-            is_adjacent = epoch == view.epoch + 1 and number == 0
-        else:
-            is_adjacent = view.ends_change and epoch == view.epoch - 1
+        membership = view.membership
+        if epoch == view.epoch + 1:  # the ring after a fence may give the store another type (R121)
+            is_adjacent = number == 0 and not membership.stores.fenced
+        else:  # a quorum of a joint ring includes a quorum of the ring that ends it
+            is_adjacent = epoch == view.epoch - 1 and (view.ends_change or (number == 0 and membership.is_joint))
         if not (is_adjacent and view.is_active):
             return False
         return all(view.is_row_key(key) and view.of_key(key).members & view.local_bit != 0 for key in keys)

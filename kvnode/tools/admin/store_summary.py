@@ -109,7 +109,7 @@ def ring_change_warning(stores: Iterable[tuple[str, Fields]]) -> str:
 
 def _overlaps_without_majorities(fields: Fields) -> bool:
     settings = parse_settings(dict(fields))
-    if settings.replicas == 1:  # a W or R of 1 is never a joint quorum, but these two levels are strong here (R215)
+    if settings.replicas == 1:  # an R of 1 is never a joint quorum, but these two levels are strong here (R215)
         return settings.consistency not in ("quorum", "strong")
     w, r = default_quorums(settings)
     return w + r > settings.replicas and min(w, r) < settings.majority

@@ -164,6 +164,9 @@ class Eventual:
         """Return whether W replicas are connected. If not, fail the write while its outcome is still definite (R67)."""
         if write.placement.voters.includes_at_least(self._peers.up, write.w):
             return True
+        # This replica is leaving. The request for a version does not say whether its write has w="any" (R41).
+        if write.is_any or (write.only_needs_version and write.w == 1):
+            return True
         write.request.fail_no_quorum(self._peers, write.placement, write.w, is_write=True)
         return False
 

@@ -18,6 +18,7 @@ the local disk is taking too long, another replica's acknowledgement counts in i
 from __future__ import annotations
 
 from enum import Enum, auto
+from functools import partial
 from typing import Final
 
 from kvclient.wire import codes
@@ -31,6 +32,7 @@ from kvnode.server.cluster.batching import BATCH_BYTES_MAX
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import EXPIRED, NEXT_REPLY, UNSENT, NoReply, Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator import ring_check
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.request import Request
@@ -47,7 +49,7 @@ _REPORTED_REJECTIONS: Final = (codes.CLOCK_SKEW, codes.OVERLOADED)
 class PendingWrite:
     """An eventual write whose client waits for `w` durable copies."""
 
-    __slots__ = ("deadline_s", "entry", "key", "placement", "request", "superseded", "takes_turn", "w")
+    __slots__ = ("deadline_s", "entry", "is_any", "key", "placement", "request", "superseded", "takes_turn", "w")
 
     def __init__(self, request: Request, key: bytes, placement: Placement, deadline_s: float, w: int) -> None:
         self.request = request
@@ -55,6 +57,8 @@ class PendingWrite:
         self.placement = placement
         self.deadline_s = deadline_s
         self.w = w if w > 1 else 1
+        self.is_any = w == 0
+        """Whether the write has w="any", for which a copy on any node is enough."""
         self.entry = NO_ENTRY
         """The write in the form in which replicas store it. It is set before the write is submitted."""
         self.superseded = 0
@@ -103,6 +107,8 @@ class Batch:
         voters = first.placement.voters
         self.acks = WriteAcks(voters, first.w, local, may_be_kept)
         self.awaiting = Awaiting.REPLICAS if first.w > 1 or voters.is_leaving(local) else Awaiting.LOCAL_DISK
+        self.may_forgo_new_replicas = first.is_any and voters.is_leaving(local)
+        """Whether the copy of this leaving replica is enough if the new replicas fail or are slow (R41)."""
         self.ring_changed = False
         """Whether a replica has failed to acknowledge because the ring is changing."""
         self.rejection_code = ""
@@ -175,7 +181,7 @@ class Replication:
 
     def submit(self, write: PendingWrite) -> None:
         """Add a write to the next batch. `flush` sends the batch, at the latest in the next event-loop iteration."""
-        group = write.placement.voters, write.w, body_is_absent(write.entry, ENTRY_BODY_AT)
+        group = write.placement.voters, 0 if write.is_any else write.w, body_is_absent(write.entry, ENTRY_BODY_AT)
         batch = self.forming.get(group)
         if batch is None:
             if not self.forming:
@@ -221,14 +227,16 @@ class Replication:
         """
         self._send_to_others(rpc, batch)
         self._waiting[rpc] = None
+        if batch.may_forgo_new_replicas:
+            wait_s = min(ring_check.wait_s(self._peers), (batch.deadline_s - self._clock.monotonic_s()) / 2)
+            self._rpcs.pause(partial(rpc.notify, (-1, NoReply.SLOW)), wait_s)
         try:
             while True:
                 index, reply = yield NEXT_REPLY
                 acks = batch.acks
-                if reply is NoReply.SLOW:  # from `tick`: without stand-ins, the clients would wait for the local disk
-                    if acks.awaits_local and batch.awaiting is not Awaiting.STAND_INS:
-                        mark("write-asks-for-stand-ins")
-                        self._resend(rpc, batch)
+                if reply is NoReply.SLOW:
+                    if self._on_slow(rpc, batch):
+                        return self._acknowledge(batch)
                     continue
                 if reply is EXPIRED and len(batch.writes) > 1:  # only the earliest deadline has passed
                     mark("expired-batch-split")
@@ -258,6 +266,15 @@ class Replication:
                 self._resend(rpc, batch)
         finally:
             del self._waiting[rpc]
+
+    def _on_slow(self, rpc: Rpc, batch: Batch) -> bool:
+        """Stop waiting for a slow local disk, or for slow new replicas. Return whether the batch has enough copies."""
+        if self._is_sync_overdue and batch.acks.awaits_local and batch.awaiting is not Awaiting.STAND_INS:
+            mark("write-asks-for-stand-ins")  # without them, the clients would wait for the local disk
+            self._resend(rpc, batch)
+        if batch.may_forgo_new_replicas:
+            batch.acks.forgo_new_replicas()
+        return batch.acks.won
 
     def _send_to_others(self, rpc: Rpc, batch: Batch) -> None:
         others = batch.placement.others
@@ -303,6 +320,8 @@ class Replication:
                     self._hints.note(key, 1 << index)
             elif isinstance(reply, m.Refused):
                 batch.rejection_code = reply.code
+            if batch.may_forgo_new_replicas and acks.lost:
+                acks.forgo_new_replicas()
 
     def _count_outcomes(self, rpc: Rpc, batch: Batch, index: int, reply: m.EntriesReply) -> None:
         sent = batch.newest

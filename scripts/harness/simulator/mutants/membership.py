@@ -93,14 +93,14 @@ def change_waits_for_stalled_streams(patch: Patcher) -> None:
     patch.setattr("kvnode.server.rebalance.reconfiguration._STALLED_S", math.inf)
 
 
-def end_of_change_rejects_eventual_writes(patch: Patcher) -> None:
-    patch.setattr(Acceptor, "_crosses_end_of_change", lambda acceptor, number, epoch, keys: False)
+def adjacent_ring_rejects_eventual_writes(patch: Patcher) -> None:
+    patch.setattr(Acceptor, "_takes_from_adjacent_ring", lambda acceptor, number, epoch, keys: False)
 
 
 def joint_replica_votes_in_next_ring(patch: Patcher) -> None:
-    crosses = Acceptor._crosses_end_of_change
+    takes = Acceptor._takes_from_adjacent_ring
     patch.setattr(
-        Acceptor, "_crosses_end_of_change", lambda acceptor, _, epoch, keys: crosses(acceptor, 0, epoch, keys)
+        Acceptor, "_takes_from_adjacent_ring", lambda acceptor, _, epoch, keys: takes(acceptor, 0, epoch, keys)
     )
 
 
