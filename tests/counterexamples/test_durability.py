@@ -16,6 +16,8 @@ from scripts.harness.simulator.mutants import durability
 def a_restart_forgets_cached_promises() -> None:
     """R19: a coordinator that kept a cached promise across a restart would propose a second record at that ballot."""
     world, a, b, c = trio(old=b"1")
+    settle(world, 3.0)  # a writes its commit to the disk, so that the promise still has its base after the restart.
+    put(world, b"1", a, "other")  # This syncs that commit.
     world.hold_disk(a)
     to_c = catch(world, m.Accept, source=a, target=c)
     world.put("k", b"2", a)

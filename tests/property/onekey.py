@@ -210,7 +210,9 @@ class Schedule:
         self.now += 1
         self.known[operation] = self.known_to_two()
         round_ = Round(cached.ballot if cached else ballots[0], ballots[1], [operation], Voters(7, Quorums(3, 2, 2)))
-        if cached and round_.begin_cached(cached, coordinator.register.durable.overlay, now_ms) is Next.PROPOSE:
+        local = coordinator.register.durable
+        has_base = cached and cached.builds_on(local)
+        if has_base and round_.begin_cached(cached, local.committed, local.overlay, now_ms) is Next.PROPOSE:
             self.propose(coordinator, round_, op)
             return
         round_ = Round(ballots[0], ballots[1], [operation], Voters(7, Quorums(3, 2, 2)))

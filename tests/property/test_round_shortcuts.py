@@ -71,7 +71,18 @@ def outcomes_after(event: Start, cached_promises_max: int, *, is_heard: bool) ->
 def test_a_cached_promise_changes_no_outcome(event: str, is_heard: bool) -> None:
     cached, skipped = outcomes_after(EVENTS[event], 100, is_heard=is_heard)
     assert (cached, 0) == outcomes_after(EVENTS[event], 0, is_heard=is_heard)
-    assert skipped or event == "brief eventual put here"
+    has_other_base = is_heard and event in ("strong put elsewhere", "strong delete elsewhere")
+    assert (skipped == 0) == (has_other_base or event == "brief eventual put here")
+
+
+@pytest.mark.reaches("cached-promise-lacks-record")
+def test_a_cached_promise_whose_base_was_replaced_costs_no_failed_round() -> None:
+    world = World(3)
+    for at in (0, 1, 0):
+        finish(world, [world.put("k", b"%d" % at, at)])
+        world.run(0.1)
+    rounds = world.hosts[0].node.strong.stats()
+    assert (rounds["begun"], rounds["retried"]) == (2, 0)
 
 
 @pytest.mark.parametrize("cached_promises_max", [0, 100])

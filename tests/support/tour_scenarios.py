@@ -76,9 +76,10 @@ def strong_get() -> RecordedWorld:
 @scenario
 def competing_coordinators() -> RecordedWorld:
     world = cluster(b"red")
+    catch(world, m.Commits, source=N2, target=N1)
     put(world, b"green", N2, KEY)
-    settle(world)
-    world.note('n1 has a cached promise, but n2 has written "green" since. A client puts "blue" through n1.')
+    world.run(0.01)  # too short for n1 to ask for the outcome
+    world.note('n1 has a cached promise, and has missed the commit of "green" by n2. A client puts "blue" through n1.')
     put(world, b"blue", N1, KEY)
     return world
 

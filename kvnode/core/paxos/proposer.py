@@ -29,7 +29,16 @@ from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot
 from kvnode.core.marks import mark
 from kvnode.core.model.crdt import combine_entries
 from kvnode.core.model.operation import Operation, Result
-from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, NO_RECORD, Entry, Record, entry_version, expiry_ms
+from kvnode.core.model.record import (
+    ENTRY_BODY_AT,
+    NO_ENTRY,
+    NO_RECORD,
+    Entry,
+    KeyState,
+    Record,
+    entry_version,
+    expiry_ms,
+)
 from kvnode.core.model.value_object import ValueObject
 from kvnode.core.model.version import entry_counts, entry_is_above, version_base_ballot, version_is_absent
 from kvnode.core.paxos import change
@@ -87,19 +96,21 @@ class CachedPromise(ValueObject):
     """A quorum of promises for `ballot`, which lets a key's next Paxos round skip its prepare phase (R19).
 
     Only one round may use these promises, and that round must have exactly `ballot`. The other fields describe the
-    previous round. It chose `record` at `record_ballot`, and `overlay` is the latest eventual write that its acceptors
-    reported.
+    previous round. It chose a record at `record_ballot`, and `overlay` is the latest eventual write that its acceptors
+    reported. The record itself is not kept, because the coordinator's own replica has committed it.
     """
 
-    __slots__ = ("ballot", "overlay", "record", "record_ballot", "size_bytes")
-    __match_args__: ClassVar[tuple[str, ...]] = ("ballot", "record", "record_ballot", "overlay")
+    __slots__ = ("ballot", "overlay", "record_ballot")
+    __match_args__: ClassVar[tuple[str, ...]] = ("ballot", "record_ballot", "overlay")
 
-    def __init__(self, ballot: Ballot, record: Record, record_ballot: Ballot, overlay: Entry) -> None:
+    def __init__(self, ballot: Ballot, record_ballot: Ballot, overlay: Entry) -> None:
         self.ballot = ballot
-        self.record = record
         self.record_ballot = record_ballot
         self.overlay = overlay
-        self.size_bytes = len(record.body) + len(record.dedup_table) + len(overlay)
+
+    def builds_on(self, state: KeyState) -> bool:
+        """Return whether the committed record of `state` is the one that the previous round chose."""
+        return state.committed_ballot == self.record_ballot
 
 
 class Round:
@@ -236,16 +247,15 @@ class Round:
 
     # -- Phase 2: accept
 
-    def begin_cached(self, cached: CachedPromise, local: Entry, now_ms: int) -> Next:
+    def begin_cached(self, cached: CachedPromise, base: Record, local: Entry, now_ms: int) -> Next:
         """Start the round at its accept phase, using the promises `cached` from the key's previous round (R19).
 
-        `local` is the key's eventual write at this node's own replica. Return PROPOSE, or RETRY if the promises cannot
-        be used. After RETRY, nothing has been proposed.
+        `base` is the record that the previous round chose, and `local` is the key's eventual write at this node's own
+        replica. Return PROPOSE, or RETRY if the promises cannot be used. After RETRY, nothing has been proposed.
         """
         assert cached.ballot == self.ballot > cached.record_ballot
         self.base_ballot = cached.record_ballot
-        self.base = cached.record
-        base = cached.record
+        self.base = base
         entry = NO_ENTRY
         for candidate in [local, cached.overlay]:
             if not candidate:
@@ -312,7 +322,7 @@ class Round:
         acknowledged this round's Accept.
         """
         assert self.is_chosen
-        return CachedPromise(self.next_ballot, self.record, self.ballot, self.overlay)
+        return CachedPromise(self.next_ballot, self.ballot, self.overlay)
 
     def anchor(self) -> Ballot:
         """Return this round's ballot if the round can start the purge of the key's tombstone, and otherwise NO_BALLOT.

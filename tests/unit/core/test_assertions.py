@@ -25,7 +25,7 @@ def test_a_round_proposes_only_one_record():
     """R18."""
     round_ = proposing()
     with pytest.raises(AssertionError, match="second record"):
-        round_.begin_cached(CachedPromise(round_.ballot, round_.base, round_.base_ballot, NO_ENTRY), NO_ENTRY, MS)
+        round_.begin_cached(CachedPromise(round_.ballot, round_.base_ballot, NO_ENTRY), round_.base, NO_ENTRY, MS)
 
 
 def test_a_promise_is_not_cached_without_an_accept_quorum():

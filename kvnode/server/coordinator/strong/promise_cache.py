@@ -8,7 +8,7 @@ from typing import Final
 from kvnode.core.paxos.proposer import CachedPromise
 
 _PROMISE_BYTES: Final = 300
-"""Estimated memory overhead of one cached promise, excluding its record."""
+"""Estimated memory overhead of one cached promise, excluding its eventual write."""
 _EVICTED_SHARE: Final = 64
 """A full cache evicts `1 / _EVICTED_SHARE` of its promises at once.
 
@@ -35,7 +35,7 @@ class PromiseCache:
         cached = self._held.get(key)
         if cached is not None:
             del self._held[key]
-            self._bytes -= cached.size_bytes + _PROMISE_BYTES
+            self._bytes -= len(cached.overlay) + _PROMISE_BYTES
         return cached
 
     def clear(self) -> None:
@@ -47,7 +47,7 @@ class PromiseCache:
         """Store the promise from a successful round, evicting the least recently used ones if necessary."""
         self.take(key)
         self._held[key] = cached
-        self._bytes += cached.size_bytes + _PROMISE_BYTES
+        self._bytes += len(cached.overlay) + _PROMISE_BYTES
         while self._held and (len(self._held) > self._promises_max or self._bytes > self._bytes_max):
             for oldest in list(islice(self._held, 1 + len(self._held) // _EVICTED_SHARE)):
                 self.take(oldest)

@@ -160,7 +160,7 @@ class Strong(QueueOwner):
         self._waiting_max: int = limits.key_queue_max
         self._round_timeout_s: float = limits.round_timeout_s
         self._queues: dict[bytes, KeyQueue] = {}
-        self._promises = PromiseCache(limits.cached_promises_max, limits.register_bytes_max // 2)
+        self._promises = PromiseCache(limits.cached_promises_max, limits.register_bytes_max // 4)
         self._window = RowWindow(rpcs, load_bytes_max(limits))
         self._on_blocked = on_blocked
         self._flush_eventual = flush_eventual
@@ -662,10 +662,14 @@ class Strong(QueueOwner):
         now_ms = self._batcher.now_ms()
         ballot, next_ballot = self._ceiling.ballot(cached.ballot if cached else queue.seen, now_ms)
         if cached is not None:
-            round_ = Round(cached.ballot, next_ballot, queue.batch, placement.voters)
-            local = _local_entry(self._registers.get(queue.key))
-            if round_.begin_cached(cached, local, now_ms) is _PROPOSE:
-                return round_
+            register = self._registers.get(queue.key)
+            # A later round has replaced the base, or the key was purged. Either way the replicas would reject it.
+            if not cached.builds_on(register.latest):
+                mark("cached-promise-lacks-record")
+            else:
+                round_ = Round(cached.ballot, next_ballot, queue.batch, placement.voters)
+                if round_.begin_cached(cached, register.latest.committed, _local_entry(register), now_ms) is _PROPOSE:
+                    return round_
         return Round(ballot, next_ballot, queue.batch, placement.voters)
 
     def _has_responsive_quorum(self, queue: KeyQueue) -> bool:

@@ -55,9 +55,9 @@ def cached_ballot_exceeds_promise(patch: Patcher) -> None:
             ballot=Ballot((ballot_timestamp(cached.ballot) + (1 << 24)).to_bytes(8, "big") + bytes(20))
         )
 
-    def begin_above(round_: Any, cached: Any, local: Any, now_ms: Any) -> Any:
+    def begin_above(round_: Any, *arguments: Any) -> Any:
         round_.next_ballot = Ballot(round_.ballot[:27] + b"\x01")
-        return begin(round_, cached, local, now_ms)
+        return begin(round_, *arguments)
 
     patch.setattr(Round, "cached_promise", jumping)
     patch.setattr(Round, "begin_cached", begin_above)

@@ -371,8 +371,8 @@ def test_a_round_does_not_clear_the_doubt_of_an_earlier_one() -> None:
 # -- Cached promises (R19)
 
 
-def cached(number: int = 9, base: Record | None = None, overlay: Entry = NO_ENTRY) -> CachedPromise:
-    return CachedPromise(ballot(number), base or record(3), ballot(3), overlay)
+def cached(number: int = 9, overlay: Entry = NO_ENTRY) -> CachedPromise:
+    return CachedPromise(ballot(number), ballot(3), overlay)
 
 
 def test_a_chosen_round_caches_exactly_the_ballot_that_its_acceptors_promised() -> None:
@@ -381,15 +381,13 @@ def test_a_chosen_round_caches_exactly_the_ballot_that_its_acceptors_promised() 
     round_.on_accepted(0, entry(9, 2))
     round_.on_accepted(1, entry(9, 1))
     left = round_.cached_promise()
-    assert left == CachedPromise(ballot(10), round_.record, ballot(9), entry(9, 2)), (
-        "the latest entry in the acknowledgements"
-    )
+    assert left == CachedPromise(ballot(10), ballot(9), entry(9, 2)), "the latest entry in the acknowledgements"
 
 
 def test_a_cached_promise_starts_in_phase_2_and_sends_the_version_of_its_base() -> None:
     """R10, R19."""
     round_ = make_round(operation(put()))
-    assert round_.begin_cached(cached(), NO_ENTRY, MS) is PROPOSE
+    assert round_.begin_cached(cached(), record(3), NO_ENTRY, MS) is PROPOSE
     assert round_.base_version == version(3)
     assert round_.record.version == version(9)
     round_.invariants()
@@ -398,7 +396,7 @@ def test_a_cached_promise_starts_in_phase_2_and_sends_the_version_of_its_base() 
 def test_a_cached_promise_is_used_at_its_own_ballot_only() -> None:
     """R19: skipping to a greater ballot than `next` would lose an update."""
     with pytest.raises(AssertionError):
-        make_round(operation()).begin_cached(cached(8), NO_ENTRY, MS)
+        make_round(operation()).begin_cached(cached(8), record(3), NO_ENTRY, MS)
 
 
 @pytest.mark.parametrize(
@@ -416,7 +414,7 @@ def test_a_cached_round_folds_entries_from_the_local_replica_and_the_acks(
 ) -> None:
     """R19: an acknowledgement also promises `next`, so it carries the overlay entry like a promise."""
     round_ = make_round(operation())
-    assert round_.begin_cached(cached(overlay=acks), local, MS) is PROPOSE
+    assert round_.begin_cached(cached(overlay=acks), record(3), local, MS) is PROPOSE
     assert round_.base_version == eventual(3, folded)
     assert round_.record.version[28:] == eventual(3, folded)[28:]
 
@@ -424,7 +422,7 @@ def test_a_cached_round_folds_entries_from_the_local_replica_and_the_acks(
 @pytest.mark.parametrize("late", [entry(2, 99), entry(0, 99)])
 def test_a_cached_round_ignores_entries_that_had_not_seen_its_base(late: Entry) -> None:
     round_ = make_round(operation())
-    assert round_.begin_cached(cached(overlay=late), late, MS) is PROPOSE
+    assert round_.begin_cached(cached(overlay=late), record(3), late, MS) is PROPOSE
     assert round_.record == record(3)
 
 
@@ -435,7 +433,7 @@ def test_a_cached_round_ignores_entries_that_had_not_seen_its_base(late: Entry) 
 def test_a_cached_promise_is_not_used_if_an_entry_is_based_on_a_later_change(local: Entry, acks: Entry) -> None:
     """R15, R19."""
     round_ = make_round(operation(put()))
-    assert round_.begin_cached(cached(overlay=acks), local, MS) is RETRY
+    assert round_.begin_cached(cached(overlay=acks), record(3), local, MS) is RETRY
     assert not round_.sent
     assert not round_.operations[0].was_proposed
 
@@ -447,15 +445,15 @@ def test_a_cached_promise_is_not_used_if_an_entry_is_based_on_a_later_change(loc
 )
 def test_a_cached_promise_is_used_only_until_the_value_expires(base: Record, local: Entry) -> None:
     """R19, R63: from then on, the cached ballot's time is too old to apply the expiry."""
-    assert make_round(operation(put())).begin_cached(cached(base=base), local, MS + 999) is PROPOSE
+    assert make_round(operation(put())).begin_cached(cached(), base, local, MS + 999) is PROPOSE
     round_ = make_round(operation(put()))
-    assert round_.begin_cached(cached(base=base), local, MS + 1000) is RETRY
+    assert round_.begin_cached(cached(), base, local, MS + 1000) is RETRY
     assert not round_.sent
 
 
 def test_a_cached_round_always_needs_an_accept() -> None:
     """R19, M6d: even a conflict is never reported from the cache alone."""
     round_ = make_round(operation(create()))
-    assert round_.begin_cached(cached(), NO_ENTRY, MS) is PROPOSE
+    assert round_.begin_cached(cached(), record(3), NO_ENTRY, MS) is PROPOSE
     assert round_.results[0].kind == CONFLICT
     assert round_.record == record(3)
