@@ -67,7 +67,7 @@ RETURNED: Final[dict[str, str]] = {
     "Watches": "_soon _unwritten",
     "PrefixWatches": "_changed",
     # the replica, the disk and the network
-    "Registers": "_arriving _dirty _dirty_large _unwritten_drops awaited has_missed",
+    "Registers": "_arriving _dirty _dirty_early _unwritten_drops awaited has_missed",
     "CachedRegister": "pins",
     "RowScans": "rowless",
     "Deltas": "_superseded",

@@ -177,10 +177,11 @@ def bare() -> tuple[Registers, MemoryEngine, list[Callable[[], None]]]:
 
 
 def committed_in_memory(count: int) -> tuple[Registers, MemoryEngine, list[Callable[[], None]]]:
-    """Return a cache in which `count` keys, oldest first, have a commit that is only in memory."""
+    """Return a cache in which `count` keys, oldest first, have an overwrite whose commit is only in memory."""
     registers, engine, callbacks = bare()
     for number in range(count):
         register = registers.get(row_key(number))
+        assert register.commit(BALLOTS[0], RECORD) is Verdict.DONE
         assert register.accept(BALLOTS[1], RECORD, NO_VERSION, BALLOTS[2]) is Verdict.DONE
         assert registers.commit(row_key(number), BALLOTS[1], NO_RECORD)[1] is Verdict.DONE
     return registers, engine, callbacks
@@ -209,12 +210,16 @@ def test_unwritten_commits_are_bounded_and_the_oldest_are_written() -> None:
 
 
 @pytest.mark.parametrize("has_space", [True, False])
-def test_commits_of_large_values_are_written_early_unless_the_disk_is_full(has_space: bool) -> None:
+@pytest.mark.parametrize("is_new", [True, False], ids=["small new value", "large overwrite"])
+def test_first_and_large_commits_are_written_early_unless_the_disk_is_full(is_new: bool, has_space: bool) -> None:
     registers, engine, callbacks = bare()
     engine.groups.has_space = has_space
     for number in range(600):
-        registers.get(row_key(number)).accept(
-            BALLOTS[1], Record(RECORD.body + bytes(1000), b""), NO_VERSION, BALLOTS[2]
+        register = registers.get(row_key(number))
+        if not is_new:
+            register.commit(BALLOTS[0], RECORD)
+        register.accept(
+            BALLOTS[1], RECORD if is_new else Record(RECORD.body + bytes(1000), b""), NO_VERSION, BALLOTS[2]
         )
         registers.commit(row_key(number), BALLOTS[1], NO_RECORD)
     run(callbacks)
@@ -222,7 +227,7 @@ def test_commits_of_large_values_are_written_early_unless_the_disk_is_full(has_s
     assert engine.load(row_key(599)) is None
 
 
-def test_commits_of_large_values_leave_those_of_small_ones_unwritten() -> None:
+def test_commits_of_large_values_leave_those_of_small_overwrites_unwritten() -> None:
     registers, engine, callbacks = committed_in_memory(1000)
     large = Record(RECORD.body + bytes(1000), b"")
     for number in range(1000, 1600):
