@@ -28,6 +28,7 @@ from xxhash import xxh3_64_digest, xxh3_64_intdigest
 from kvclient.wire.values import BODY_HEADER_BYTES, body_is_absent, body_version
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState, entry_version
 from kvnode.core.model.row_key import PARTITION_BYTES, name_of
+from kvnode.core.model.unsigned import read_u32
 from kvnode.core.model.version import entry_visible
 
 if TYPE_CHECKING:
@@ -129,11 +130,15 @@ class MerkleTree:
         tree.count = self.count
         return tree
 
-    def replace(self, position: int, old: i64, new: i64) -> None:
-        """Replace the item hash `old` with `new` for the key at `position`. A hash of 0 means no item."""
+    def replace(self, key: bytes, old: i64, new: i64) -> None:
+        """Replace the item hash `old` of the row key `key` with `new`. A hash of 0 means no item."""
+        # These are the first 32 bits of `key_position`, whose whole result would not fit in a machine word.
+        self.replace_in_leaf(read_u32(_digest(name_of(key)), 0) >> (32 - self.bits), old, new)
+
+    def replace_in_leaf(self, number: int, old: i64, new: i64) -> None:
+        """Replace the item hash `old` with `new` in the leaf `number`."""
         change = old ^ new
         self._root ^= change
-        number = position >> (64 - self.bits)
         leaf: i64 = self.leaves[number]
         self.leaves[number] = leaf ^ change
         if not old or not new:

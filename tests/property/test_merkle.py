@@ -38,7 +38,7 @@ _STATES = st.dictionaries(_KEYS, _KEY_STATES, max_size=60)
 def _tree(states: dict[bytes, KeyState], bits: int) -> MerkleTree:
     tree = MerkleTree(bits)
     for key, key_state in states.items():
-        tree.replace(key_position(key), 0, item_hash(key, key_state))
+        tree.replace(key, 0, item_hash(key, key_state))
     return tree
 
 
@@ -72,7 +72,7 @@ def test_an_updated_tree_equals_a_rebuilt_tree(before: dict[bytes, KeyState], af
     tree = _tree(before, 6)
     for key in before.keys() | after.keys():
         old, new = (item_hash(key, states.get(key, EMPTY_KEY_STATE)) for states in (before, after))
-        tree.replace(key_position(key), old, new)
+        tree.replace(key, old, new)
         tree.invariants()
     fresh = _tree(after, 6)
     assert (tree.root, tree.count, tree.leaves) == (fresh.root, fresh.count, fresh.leaves)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvnode.config import Limits, StoreConfig
-from kvnode.core.merkle import MerkleTree, item_hash, key_position
+from kvnode.core.merkle import MerkleTree, item_hash
 from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.server.messages import PURGE_ANCHOR
 from support.fixed_schedules import Caught, catch, put, settle
@@ -75,7 +75,7 @@ def trees_are_right(world: World) -> bool:
         for key, key_state in host.engine.scan(b"", b"\xff\xff"):
             register = host.node.registers.peek(key)
             item = item_hash(key, key_state if register is None else register.latest)
-            fresh[int.from_bytes(key[:2], "big")].replace(key_position(key), 0, item)
+            fresh[int.from_bytes(key[:2], "big")].replace(key, 0, item)
         for partition, right in fresh.items():
             tree = trees.get(3, partition)
             if tree is None or (tree.root, tree.count, tree.leaves) != (right.root, right.count, right.leaves):

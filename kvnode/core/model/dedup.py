@@ -227,7 +227,8 @@ class DedupTable:
             encoded, table.intent, table.commit_records = split_txn_state(encoded)
         if len(encoded) % ENTRY_BYTES:
             raise ValueError(f"a deduplication table of {len(encoded)} bytes has an incomplete entry")
-        for at in range(0, len(encoded), ENTRY_BYTES):
+        for index in range(len(encoded) // ENTRY_BYTES):
+            at = index * ENTRY_BYTES
             sequence = read_u64(encoded, at + 16)
             result = encoded[at + _RESULT_AT]
             deadline_ms = read_u64(encoded, at + _DEADLINE_AT)
@@ -457,7 +458,8 @@ def ends_ms(encoded: bytes) -> int:
     if has_txn_state(encoded):
         encoded, intent, _ = split_txn_state(encoded)
         last_ms = 0 if intent is None else intent.deadline_ms
-    for at in range(0, len(encoded), ENTRY_BYTES):
+    for index in range(len(encoded) // ENTRY_BYTES):
+        at = index * ENTRY_BYTES
         deadline_ms = read_u64(encoded, at + _DEADLINE_AT)
         if encoded[at + _RESULT_AT] == FORGOTTEN:
             forgot_until_ms = deadline_ms

@@ -186,7 +186,7 @@ class Register:
         proposer's next round relies on a promise of exactly `next_ballot` (R19).
         """
         state = self.latest
-        if ballot in (state.accepted_ballot, state.committed_ballot):
+        if ballot == state.accepted_ballot or ballot == state.committed_ballot:  # noqa: PLR1714 - faster when compiled
             return self._repeat(ballot, record, next_ballot)
         if ballot < self.promised or ballot <= state.committed_ballot:
             mark("accept-below-promise")

@@ -28,6 +28,7 @@ from kvnode.core.eventual_write import is_stale, may_be_hidden
 from kvnode.core.full_disk import holds
 from kvnode.core.marks import mark
 from kvnode.core.model.crdt import is_crdt
+from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.hlc import HybridClock, timestamp_from_ms, timestamp_to_ms
 from kvnode.core.model.record import (
     EMPTY_KEY_STATE,
@@ -279,7 +280,7 @@ class Acceptor:
         if not is_body(body) or next_ballot <= ballot or len(next_ballot) != BALLOT_BYTES:
             raise m.MessageError(f"Accept has an invalid body ({len(body)} bytes) or an invalid next ballot")
         # These have an inner structure, which would stop the node if it were found malformed in a row.
-        if dedup_table or is_crdt(body):
+        if has_txn_state(dedup_table) or is_crdt(body):
             check_record(ballot, body, dedup_table)
         if commit:
             self._commit(link, key, commit, NO_RECORD)

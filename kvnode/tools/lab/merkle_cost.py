@@ -32,7 +32,8 @@ class Replica:
     def change(self, key: int, old: int, new: int) -> None:
         """Update the Merkle trees for a key that changes from version `old` to `new`. Version 0 means absent."""
         position = _position(key)
-        self.trees[key % RANGES].replace(position, _item(key, old), _item(key, new))
+        tree = self.trees[key % RANGES]
+        tree.replace_in_leaf(position >> (64 - tree.bits), _item(key, old), _item(key, new))
         self.leaf_sizes[key % RANGES][position >> (64 - BITS_MAX)] += not old
 
 

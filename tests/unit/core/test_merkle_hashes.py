@@ -3,7 +3,7 @@
 import pytest
 from unit.core.builders import entry, key_state
 
-from kvnode.core.merkle import MerkleTree, item_hash, key_position, shorten
+from kvnode.core.merkle import MerkleTree, item_hash, shorten
 
 KEY = b"\0\1default\0k"
 SALT = 0x9E3779B97F4A7C15
@@ -26,6 +26,6 @@ SALT = 0x9E3779B97F4A7C15
 )
 def test_a_tree_of_one_key_has_the_hashes_of_release_0_3(state, root, shortened):
     tree, item = MerkleTree(6), item_hash(KEY, state)
-    tree.replace(key_position(KEY), 0, item)
+    tree.replace(KEY, 0, item)
     assert tree.root == root
     assert shorten(item, SALT) == shorten(*tree.nodes(0, [0]), SALT) == shortened

@@ -34,7 +34,6 @@ from kvnode.core.merkle import (
     MerkleTree,
     item_hash,
     item_versions,
-    key_position,
     live_size,
     value_bytes,
     versions_hash,
@@ -92,7 +91,7 @@ class _Lag:
         self.has_overlay = False
 
     def apply(self, key: bytes, tree: MerkleTree) -> None:
-        tree.replace(key_position(key), self.in_tree, versions_hash(key, self.versions, self.has_overlay, True))
+        tree.replace(key, self.in_tree, versions_hash(key, self.versions, self.has_overlay, True))
 
 
 class _Building:
@@ -105,26 +104,26 @@ class _Building:
         self.usage = usage
         self.trees = trees
         self.cursor = b""
-        self.changes: dict[bytes, tuple[int, int, int, int]] = {}
+        self.changes: dict[bytes, tuple[int, int, int]] = {}
         """The changes to keys that the tree build has not reached yet.
 
-        Maps a row key to a tuple of (replication factor, tree position, hash, size).
+        Maps a row key to a tuple of (replication factor, hash, size).
         """
 
-    def on_change(self, key: bytes, copies: int, position: int, old: int, new: int, size: int, grown: int) -> None:
+    def on_change(self, key: bytes, copies: int, old: int, new: int, size: int, grown: int) -> None:
         if key <= self.cursor and key not in self.changes:
-            self.apply(key, copies, position, old, new, grown)
+            self.apply(key, copies, old, new, grown)
         else:
-            self.changes[key] = (copies, position, new, size)
+            self.changes[key] = (copies, new, size)
 
-    def apply(self, key: bytes, copies: int, position: int, old: int, new: int, grown: int) -> None:
+    def apply(self, key: bytes, copies: int, old: int, new: int, grown: int) -> None:
         if old != new:
-            self.trees[copies].replace(position, old, new)
+            self.trees[copies].replace(key, old, new)
             self.usage.on_change(key, old, new, grown)
 
     def finish(self) -> None:
-        for key, (copies, position, item, size) in self.changes.items():
-            self.apply(key, copies, position, 0, item, size)
+        for key, (copies, item, size) in self.changes.items():
+            self.apply(key, copies, 0, item, size)
 
 
 class Trees:
@@ -263,15 +262,14 @@ class Trees:
         new = item_hash(key, after)
         if old == new or (tree is None and copies not in self._owned[partition]):
             return
-        position = key_position(key)
         size = live_size(key, after)
         grown = size - live_size(key, before)
         usage = self._usage.partitions[partition]
         if tree is not None and usage is not None:
-            tree.replace(position, old, new)
+            tree.replace(key, old, new)
             usage.on_change(key, old, new, grown)
         if building is not None and is_building:
-            building.on_change(key, copies, position, old, new, size, grown)
+            building.on_change(key, copies, old, new, size, grown)
 
     def _defer(self, partition: int, key: bytes, before: KeyState, after: KeyState) -> bool:
         """Try to defer a key's Merkle tree update, and return whether it was deferred.
@@ -367,9 +365,7 @@ class Trees:
                 copies = self.replication_factor(key)
                 building.changes.pop(key, None)
                 if copies in building.trees:
-                    building.apply(
-                        key, copies, key_position(key), 0, item_hash(key, key_state), live_size(key, key_state)
-                    )
+                    building.apply(key, copies, 0, item_hash(key, key_state), live_size(key, key_state))
             if is_last:
                 break
             building.cursor = after = rows[-1][0]

@@ -266,7 +266,7 @@ def test_rebuild_detects_a_tree_that_drifted_from_its_rows() -> None:
     assert trees.drifted == 0
     tree = trees.get(3, int.from_bytes(world.row_key("k0")[:2], "big"))
     assert tree is not None
-    tree.replace(123, 0, 456)
+    tree.replace_in_leaf(0, 0, 456)
     world.run(20.0)
     assert trees.drifted == 1
     trees.drifted = 0
@@ -343,7 +343,7 @@ def test_node_busy_with_another_session_is_not_marked_as_degraded() -> None:
     world = repairing_world(replace(LIMITS, hint_bytes_max=1 << 20))
     tree = world.hosts[2].node.background.trees.get(3, 0)
     assert tree is not None
-    tree.replace(1, 0, 1)  # a difference that no record repairs, so both peers find it at once
+    tree.replace_in_leaf(0, 0, 1)  # a difference that no record repairs, so both peers find it at once
     refused = watch(world, m.Refused)
     for _ in range(200):
         world.run(0.05)
