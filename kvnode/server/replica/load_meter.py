@@ -25,13 +25,15 @@ COUNTED_BYTES_MIN: Final = 32 * 1024
 """The size from which a row counts as large."""
 JOINED_BYTES_MIN: Final = 2048
 """The size from which a CRDT counts as large."""
+_LOAD_BYTES_MAX: Final = 8 << 20
+"""Working on more large rows at once would block the event loop for longer, however large the cache is."""
 _FULL_S_MAX: Final = 0.25
 """The longest wait for the group commit. A stalled disk must not stop reads and heartbeats."""
 
 
 def load_bytes_max(limits: Limits) -> int:
     """Return how many bytes of large rows a node works on at once."""
-    return limits.register_bytes_max // 8
+    return min(limits.register_bytes_max // 8, _LOAD_BYTES_MAX)
 
 
 class LoadMeter:
