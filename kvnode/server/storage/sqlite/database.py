@@ -272,23 +272,44 @@ class SqliteDatabase:
 
     def _rebuild(self, is_cancelled: Callable[[], bool]) -> str:
         """Replace all pages with those of a clean copy. Return "", or the reason why that is impossible."""
-        needs_bytes = 2 * self._size_bytes  # for the copy and for the journal
-        if (spare_bytes := self._spare_bytes()) < needs_bytes:
-            return (
-                f"rebuilding {files.DATABASE} needs {needs_bytes:,} bytes of free disk space beyond the reserve, and"
-                f" there are {max(0, spare_bytes):,}; remove other files from the disk, or enlarge it"
-            )
+        if lack := self._lacks_room_to_rebuild(2 * self._size_bytes):  # for the copy and for the journal
+            return lack
+        leftover = ""
+
+        def must_stop() -> bool:
+            nonlocal leftover
+            if is_cancelled():
+                leftover = "it is stopping"
+            # Another node on this disk may be rebuilding too, and a write that finds no space stops a node.
+            leftover = leftover or self._lacks_room_to_rebuild(self._size_bytes)
+            return bool(leftover)
+
         file = self._path / files.COPY.format(next(self._copy_numbers))
         with ExitStack() as stack:
             try:
-                copy = stack.enter_context(clean_copy(self._path, file, is_cancelled))
+                copy = stack.enter_context(clean_copy(self._path, file, must_stop))
             except (OSError, *files.FAILURES) as error:
-                if files.is_damage(error) and not is_cancelled():
+                if files.is_damage(error) and not leftover:
                     raise
-                return f"its copy {file} cannot be written ({error})"
+                return leftover or f"its copy {file} cannot be written ({error})"
+            if must_stop():
+                return leftover
             self._writer.replace_with(copy)
         self._publish()
         return ""
+
+    def _lacks_room_to_rebuild(self, needs_bytes: int) -> str:
+        """Return an error message unless `needs_bytes` are free beyond the reserve, and otherwise ""."""
+        try:
+            missing_bytes = needs_bytes - self._spare_bytes()
+        except OSError as error:  # Raised inside a statement, it would be taken for damage.
+            return f"it cannot measure its free disk space ({error})"
+        if missing_bytes <= 0:
+            return ""
+        return (
+            f"rebuilding {files.DATABASE} needs another {missing_bytes:,} bytes of free disk space; remove other files"
+            " from the disk, or enlarge it"
+        )
 
     def _await_empty_journal(self, is_cancelled: Callable[[], bool]) -> str:
         """Wait until no scan keeps the old pages in the file, and no backup has a copy. Return "" if that happens."""

@@ -17,12 +17,12 @@ from kvnode.server.storage.sqlite import files
 from kvnode.server.storage.sqlite.reader import Reader
 
 _TABLES: Final = ("head", "ranges", "blocks", "large_rows")
-_CHECK_INSTRUCTIONS: Final = 100_000
-"""How much SQLite does between two checks for a shutdown."""
+_CHECK_INSTRUCTIONS: Final = 10_000
+"""How much SQLite does between two checks for a shutdown or a full disk."""
 
 
 @contextmanager
-def clean_copy(folder: Path, file: Path, is_cancelled: Callable[[], bool]) -> Iterator[sqlite3.Connection]:
+def clean_copy(folder: Path, file: Path, must_stop: Callable[[], bool]) -> Iterator[sqlite3.Connection]:
     """Copy the database in `folder` to `file`, and remove that afterwards. Raises OSError or one of `files.FAILURES`.
 
     The blocks keep their checksums, so damage stays detectable.
@@ -33,7 +33,7 @@ def clean_copy(folder: Path, file: Path, is_cancelled: Callable[[], bool]) -> It
             files.create_tables(copy)
             copy.execute("ATTACH ? AS old", (files.uri(folder / files.DATABASE, files.READING),))
             copy.executescript("PRAGMA cell_size_check = ON; PRAGMA mmap_size = 0")
-            copy.set_progress_handler(is_cancelled, _CHECK_INSTRUCTIONS)
+            copy.set_progress_handler(must_stop, _CHECK_INSTRUCTIONS)
             for table in _TABLES:
                 copy.execute(f"INSERT INTO main.{table} SELECT * FROM old.{table}")
             copy.execute("DETACH old")

@@ -14,6 +14,7 @@ from kvclient.wire.values import NO_BALLOT
 from kvnode.core.model.record import NO_RECORD, KeyState
 from kvnode.server.storage import database
 from kvnode.server.storage.disk import DiskEngine
+from kvnode.server.storage.sqlite import rebuild
 from kvnode.server.storage.sqlite.database import SqliteDatabase
 from kvnode.server.storage.sqlite.writer import Writer
 
@@ -97,6 +98,25 @@ async def test_sqlite_without_room_for_a_copy_says_so_and_keeps_its_rows(disk, m
     monkeypatch.setattr(SqliteDatabase, "_spare_bytes", lambda _: 0)
     assert "of free disk space" in await erase(disk)
     assert dict(disk.scan(b"", END)) == kept
+
+
+@pytest.mark.parametrize("engine_name", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("left_share", [-1, 0.5])
+async def test_sqlite_gives_up_a_rebuild_whose_room_another_node_takes(disk, monkeypatch, left_share):
+    """The room goes once the copy has begun. A journal that then filled the disk would stop every node on it."""
+    kept, _ = await fill(disk, 30)
+    replaced = []
+
+    def spare_bytes(database):
+        return int(left_share * database._size_bytes) if list(disk.path.glob("*.tmp")) else 1 << 40
+
+    monkeypatch.setattr(SqliteDatabase, "_spare_bytes", spare_bytes)
+    monkeypatch.setattr(Writer, "replace_with", lambda *_: replaced.append(True))
+    monkeypatch.setattr(rebuild, "_CHECK_INSTRUCTIONS", 10)
+    leftover = await erase(disk)
+    assert (replaced, list(disk.path.glob("*.tmp")), dict(disk.scan(b"", END))) == ([], [], kept)
+    assert "of free disk space" in leftover
+    await fill(disk, 3)  # the engine still stores rows
 
 
 @pytest.mark.parametrize("engine_name", ["sqlite"], indirect=True)
