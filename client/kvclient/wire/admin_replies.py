@@ -31,7 +31,9 @@ class CompactionReply(CompactionStatus):
     live_bytes: int | None
     """None until the node has counted its keys."""
     leftover: NotRequired[str]
-    """Why the latest requested compaction may have left deleted values, or "". Release 0.12 always leaves some."""
+    """Why the latest `COMPACT_ALL` may have left deleted values, or "". Release 0.12 always leaves some."""
+    leftover_in_rows: NotRequired[str]
+    """Why the latest requested compaction of either kind may have left some in the live rows, or ""."""
     engine: NotRequired[str]
 
 

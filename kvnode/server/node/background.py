@@ -142,6 +142,7 @@ class BackgroundTasks:
             "bytes": self._engine.stored_bytes(),
             "live_bytes": None if usage is None else usage.live_bytes,
             "leftover": self.compaction.leftover,
+            "leftover_in_rows": self.compaction.leftover_in_rows,
             "engine": self._engine.name,
         }
         request.reply(m.Result(request.number, reply))

@@ -43,6 +43,7 @@ _PASSES_MAX: Final = 8
 _ERASING_PASSES_MAX: Final = 32
 _DEAD_BLOB_PART: Final = 0.1
 _AFTER_ALL_KEYS: Final = b"\xff" * 4
+_INTERNAL_ERROR: Final = "it has met an internal error; see its log"
 
 _log: Final = logging.getLogger("kvnode.repair.compaction")
 
@@ -65,7 +66,9 @@ class Compaction:
         self._needs_files = False
         """Whether that request is also for the files, and not only for the rows."""
         self.leftover = "it has restarted meanwhile; run the command again"
-        """Why the latest requested run may have left dead values, or ""."""
+        """Why the latest run that was requested for the files may have left dead values, or ""."""
+        self.leftover_in_rows = self.leftover
+        """The same for the rows, after any requested run. It is separate, because two commands may overlap."""
         self._is_hurried = False
         self._done = 0.0
         self._runs = self._freed_bytes = 0
@@ -134,10 +137,13 @@ class Compaction:
             if not is_requested:
                 yield from self._rewrite_files(rpc, erases=False)
                 return
-            self.leftover = "it has met an internal error; see its log"
-            in_rows = yield from self._dead_values.remove(rpc)
-            in_files = (yield from self._rewrite_files(rpc, erases=True)) if needs_files else ""
-            self.leftover = in_rows or in_files
+            self.leftover_in_rows = _INTERNAL_ERROR
+            if needs_files:
+                self.leftover = _INTERNAL_ERROR
+            self.leftover_in_rows = yield from self._dead_values.remove(rpc)
+            if needs_files:
+                in_files = yield from self._rewrite_files(rpc, erases=True)
+                self.leftover = self.leftover_in_rows or in_files
         finally:
             self._is_running = False
             self._ended_s = self._clock.monotonic_s()

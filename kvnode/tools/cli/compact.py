@@ -26,6 +26,10 @@ _FAILED_POLLS_MAX = 20
 """Number of consecutive failed polls after which a node is reported as failed."""
 HEADERS = ("node", "before", "after", "freed", "live")
 _OLD_NODE = "it runs release 0.12, which keeps them in its log; upgrade it, and run the command again"
+_OTHER_NODES = (
+    "not every node may have been covered, because the cluster's nodes could not be listed or have changed meanwhile;"
+    " run the command again"
+)
 
 Stats = dict[str, Any]
 
@@ -70,7 +74,8 @@ def _summary(nodes: list[Stats], problems: list[str], seconds: float) -> str:
 
 async def _compact(found: target.Target, *, only_given: bool) -> tuple[list[Stats], list[str]]:
     """Run the three phases. Return the result of each compacted node, and the reasons why values may remain."""
-    members = await _members(found)
+    listed = await _members(found)
+    members = listed or found  # each node's error is reported below
     prepared = await _run_on(members, COMPACT_ROWS, "finish deletes", one_at_a_time=False)
     unprepared = _problems(prepared)
     if not unprepared and any(map(has_failed, await repair_nodes(members, store=""))):
@@ -78,17 +83,22 @@ async def _compact(found: target.Target, *, only_given: bool) -> tuple[list[Stat
     # Even then, the nodes free what they can. SQLite stores no writes during its last step, so a majority stays free.
     takes_turns = any(node.get("engine") == "sqlite" for node in prepared)
     nodes = await _run_on(found if only_given else members, COMPACT_ALL, "compact", one_at_a_time=takes_turns)
-    return nodes, _problems(nodes) or unprepared
+    if problems := _problems(nodes) or unprepared:
+        return nodes, problems
+    # A node that has joined meanwhile may have been sent a value whose delete had not been repaired yet.
+    listed_now = await _members(members)
+    is_covered = listed is not None and listed_now is not None and set(listed_now.names) == set(listed.names)
+    return nodes, [] if is_covered else [_OTHER_NODES]
 
 
-async def _members(found: target.Target) -> target.Target:
-    """Return `found` with all nodes of the cluster. A URL may name only one, and a file may be outdated."""
+async def _members(found: target.Target) -> target.Target | None:
+    """Return `found` with all nodes of the cluster, or None if none replies. A URL or a file may lack some."""
     from kvnode.tools.admin import probe
 
     try:
         table = await probe.table(found.addresses, found.cluster)
-    except probe.ProbeError:  # each node's error is reported later
-        return found
+    except probe.ProbeError:
+        return None
     given = dict(zip(found.names, found.addresses, strict=True))
     addresses = tuple(given.get(name, address) for name, address in zip(table.names, table.addresses, strict=True))
     return replace(found, names=table.names, addresses=addresses)
@@ -158,5 +168,5 @@ async def _run_on_node(found: target.Target, at: int, begin: int, done: list[flo
         "bytes": stats["bytes"],
         "live_bytes": stats["live_bytes"],
         "freed_bytes": max(0, first["bytes"] - stats["bytes"]),
-        "leftover": stats.get("leftover", _OLD_NODE),
+        "leftover": stats.get("leftover" if begin == COMPACT_ALL else "leftover_in_rows", _OLD_NODE),
     }

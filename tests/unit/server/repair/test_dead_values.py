@@ -128,3 +128,16 @@ async def test_a_hint_with_a_value_is_reported_until_it_is_delivered(world):
         await world.serving()
         await compact(world)  # the first phase of the command
         assert (await compact(world), holders(world)) == ([""] * 3, [])
+
+
+@inside(serving)
+async def test_the_first_phase_of_another_command_does_not_hide_what_the_files_keep(world, monkeypatch):
+    node = world.hosts[0].node
+    monkeypatch.setattr(type(node.engine), "erase", lambda _, callback: world.loop.call_soon(callback, "a backup runs"))
+    await compact(world, 0)
+    compaction = node.background.compaction
+    compaction.request(only_rows=True)
+    while compaction.stats()["running"]:
+        await asyncio.sleep(0.05)
+    assert compaction.leftover == "a backup runs"
+    assert compaction.leftover_in_rows == ""
