@@ -10,6 +10,8 @@ read back as `bytes`. Everything else is stored as JSON:
 
 Integers of more than 4,300 digits are also rejected, because Python refuses the slow conversion to and from text. Such
 integers in `RawJson`, or written by other clients, are preserved; only `Item.value` cannot decode them.
+
+The standard `json` defines the results and the errors. `fast_json` computes the same results for the usual values.
 """
 
 from __future__ import annotations
@@ -19,11 +21,12 @@ import re
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from kvclient import fast_json
 from kvclient.base_errors import InvalidRequest, KvError
+from kvclient.fast_json import DECLINED
 from kvclient.wire.values import TAG_BYTES, TAG_JSON
 
-NESTING_MAX = 200
-"""Maximum nesting depth of lists and dicts, which keeps the recursive parser below Python's default 1,000 frames."""
+NESTING_MAX = fast_json.NESTING_MAX
 
 _PLACE_CHARS_MAX = 200
 _BYTES_PREFIX = bytes([TAG_BYTES])
@@ -64,6 +67,8 @@ def encode(value: Any) -> bytes:
         return _BYTES_PREFIX + value  # type: ignore[no-any-return]
     if kind is _CheckedJson:
         return _JSON_PREFIX + _utf8(value)
+    if text := fast_json.encode(value):
+        return _JSON_PREFIX + text
     if kind not in _SCALARS:
         if isinstance(value, bytes | bytearray):
             return _BYTES_PREFIX + value
@@ -90,6 +95,8 @@ def decode(content: bytes) -> Any:
     if content[0] == TAG_BYTES:
         return content[1:]
     raw = payload(content)
+    if (value := fast_json.decode(raw)) is not DECLINED:
+        return value
     try:
         return _from_json(raw.decode())
     except (json.JSONDecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -127,17 +134,22 @@ def json_text(content: bytes) -> str | None:
         raise _invalid_json(content[1:], error) from error
 
 
-def checked_json(raw: bytes) -> RawJson | None:
-    """Return `raw` as validated JSON text, or None if this client would not store it as JSON.
+def is_valid_json(raw: bytes) -> bool:
+    """Return whether this client would store `raw` as JSON text.
 
-    The check is needed because nodes accept anything that a client tags as JSON. It returns None instead of raising, so
-    that a malformed value affects only its own readers.
+    The check is needed because nodes accept anything that a client tags as JSON. It does not raise, so that a malformed
+    value affects only its own readers.
     """
     try:
-        text = raw.decode()
-        return _CheckedJson(text) if _checked_text(RawJson(text)) else None
+        _check_text(raw)
     except (UnicodeDecodeError, InvalidRequest):
-        return None
+        return False
+    return True
+
+
+def checked_json(raw: bytes) -> RawJson | None:
+    """Return `raw` as validated JSON text, or None unless it `is_valid_json`."""
+    return _CheckedJson(raw.decode()) if is_valid_json(raw) else None
 
 
 def _utf8(text: str) -> bytes:
@@ -250,12 +262,26 @@ _validator = json.JSONDecoder(parse_int=len, parse_float=_finite, parse_constant
 
 def _checked_text(text: RawJson) -> bytes:
     try:
+        raw = text.encode()
+    except UnicodeEncodeError as error:
+        _validate(text)  # an error of syntax comes first
+        raise _invalid_unicode(error) from error
+    _check_text(raw)
+    return raw
+
+
+def _check_text(raw: bytes) -> None:
+    if not fast_json.is_storable(raw):
+        _validate(raw.decode())
+
+
+def _validate(text: str) -> None:
+    try:
         _check(_validator.decode(text), 0)
     except json.JSONDecodeError as error:
         raise InvalidRequest(f"RawJson is not valid JSON: {error}") from error
     except RecursionError as error:
         raise InvalidRequest(f"the JSON text is nested deeper than {NESTING_MAX} levels") from error
-    return _utf8(text)
 
 
 def raw_json_at(text: str, at: int) -> tuple[RawJson, int]:
@@ -270,6 +296,6 @@ def raw_json_at(text: str, at: int) -> tuple[RawJson, int]:
         raise InvalidRequest(f"it is not JSON: {error}") from error
     except RecursionError as error:
         raise InvalidRequest(f"the JSON text is nested deeper than {NESTING_MAX} levels") from error
-    if type(value) not in _SCALARS:
+    if not fast_json.is_shallow(value):
         _check(value, 0)
     return _CheckedJson(text[at:end]), end

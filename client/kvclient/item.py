@@ -15,6 +15,7 @@ from kvclient.wire.crdt import TAG_SIBLINGS, decode, written_ms
 from kvclient.wire.values import (
     BODY_HEADER_BYTES,
     EMPTY_CRDT,
+    TAG_BYTES,
     TAG_JSON,
     VERSION_BYTES,
     Version,
@@ -90,7 +91,7 @@ class Item(Generic[V]):
         return value
 
     def _decoded(self, content: bytes) -> Any:
-        return contents.decode(content)
+        return content[1:] if content[0] == TAG_BYTES else contents.decode(content)
 
     @property
     def _content(self) -> bytes:

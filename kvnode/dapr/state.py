@@ -31,7 +31,7 @@ from typing import NamedTuple, TypeVar
 
 import kvclient
 from kvclient import Consistency, Item, KvError, RawJson
-from kvclient.content import checked_json, encode
+from kvclient.content import encode, is_valid_json
 from kvclient.internal import (
     IN_FLIGHT_MAX,
     OPERATIONS_MAX,
@@ -595,7 +595,7 @@ def _array(item: Item) -> bytes:
 
 
 def _element(item: Item) -> bytes:
-    if item.is_json and checked_json(item.raw) is not None:
+    if item.is_json and is_valid_json(item.raw):
         return item.raw
     return b'"' + base64.b64encode(item.raw) + b'"'
 

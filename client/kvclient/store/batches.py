@@ -12,7 +12,7 @@ from kvclient.ops.listings import count_and_delete
 from kvclient.ops.requests.batch import Result, each, pipeline, unique_keys
 from kvclient.ops.requests.call import Call
 from kvclient.ops.requests.first_error import combined_outcome, raise_batch_error, raise_write_error
-from kvclient.ops.transactions.atomically import note_write
+from kvclient.ops.transactions.atomically import enclosing, note_write
 from kvclient.options import (
     Concurrency,
     Consistency,
@@ -293,7 +293,8 @@ class BatchCalls(KeyCalls[V]):
         self, keys: Iterable[str], prepare: Callable[[str], Call[Item]], method: str, options: Mapping[str, Any]
     ) -> dict[str, Item | KvError]:
         written = await self._pipeline(keys, prepare, method, options)
-        for key, result in written.items():
-            if isinstance(result, Item):
-                note_write(self._context, self._defaults.prefix + str.encode(key))
+        if enclosing.get():
+            for key, result in written.items():
+                if isinstance(result, Item):
+                    note_write(self._context, self._defaults.prefix + str.encode(key))
         return written

@@ -10,7 +10,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from kvclient.content import checked_json
+from kvclient.content import is_valid_json
 from kvnode.dapr.errors import Kind, StateError, format_outcome
 from kvnode.dapr.state import Entry
 
@@ -117,7 +117,7 @@ def _bulk_item(key: str, entry: Entry | StateError | None) -> bytes:
         return head + b',"error":' + json.dumps(entry.message).encode() + b"}"
     etag = b'"etag":"' + entry.etag.encode() + b'"'
     # A value that is tagged as JSON but is not valid JSON could inject items for other keys.
-    if not entry.is_json or checked_json(entry.data) is None:
+    if not entry.is_json or not is_valid_json(entry.data):
         return head + b"," + etag + b',"error":' + json.dumps(NOT_JSON).encode() + b"}"
     more = b',"metadata":{"ttlExpireTime":"%s"}' % entry.expires.encode() if entry.expires else b""
     return head + b',"data":' + entry.data + b"," + etag + more + b"}"
