@@ -27,6 +27,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 ROOT = Path(__file__).resolve().parent
 
 COMPILED = (
+    "client/kvclient/fast_json.py",
     "client/kvclient/wire/bitmaps.py",
     "client/kvclient/wire/frames.py",
     "client/kvclient/wire/lock_keys.py",
@@ -83,6 +84,7 @@ COMPILED = (
     "kvnode/server/storage/log/records.py",
     "kvnode/server/storage/log/writer.py",
     "kvnode/server/storage/logged_rows.py",
+    "kvnode/server/storage/name_cache.py",
     "kvnode/server/storage/name_codec.py",
     "kvnode/server/storage/name_listing.py",
     "kvnode/server/storage/log/pending_rows.py",

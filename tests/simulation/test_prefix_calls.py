@@ -359,3 +359,15 @@ def test_mutant_is_caught(monkeypatch, mutate, scenario):
     mutate(monkeypatch)
     with pytest.raises(AssertionError):
         run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.reaches("count-declines-large-values")
+def test_a_count_of_large_values_lists_them_instead():
+    async def scenario(kv, sim):
+        await kv.put_many(dict.fromkeys(KEYS[:8], bytes(600_000)))
+        await asyncio.sleep(3)  # a row gets its header when its commit is written
+        await kv.delete(KEYS[0])
+        assert await kv.count("k") == 7
+
+    run(scenario)

@@ -6,6 +6,9 @@ keys, only their partitions are read.
 
 One reply does a limited amount of work. For example, a count of the partitions [3, 8, 9] may stop at the key "m" of
 partition 8. Its reply has `finished` = 1 and `after` = "m", and the client then asks for [8, 9] after "m".
+
+Reading a partition loads its values, whereas a listing finds the headers in the name index (R252). If the first
+partitions have large values, the node therefore *declines*: it replies without progress, and the client lists the keys.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from typing import ClassVar, Final
 
 from kvclient.wire.lock_keys import TOKENS, is_queue_key
 from kvclient.wire.values import body_without_payload
+from kvnode.core.marks import mark
 from kvnode.core.model.row_key import partition_of, partition_prefix
 from kvnode.core.model.value_object import ValueObject
 from kvnode.server import messages as m
@@ -27,6 +31,9 @@ STEPS: Final = 2048
 _STEP_BYTES: Final = 16 * 1024
 _SEEK_STEPS: Final = 16
 """The cost of starting to read a partition."""
+_LARGE_STEPS: Final = 2
+_DECLINED_STEPS_MIN: Final = 32
+"""A node declines once the sizes of the rows have cost this many steps, and `_LARGE_STEPS` for the average row."""
 _NAMES_MIN: Final = 32
 """The fewest keys to read from the name index, which is enough for it to notice a run of purged keys."""
 _UNDECIDED_STEPS: Final = 4
@@ -60,8 +67,9 @@ class KeyCount(ValueObject):
 
 
 def count_keys(
-    registers: Registers, reading: LiveRows, scan: m.Scan, now_ms: int, has_locks: bool, unrecovered: list[bytes]
-) -> KeyCount:
+    registers: Registers, reading: LiveRows, scan: m.Scan, now_ms: int, has_locks: bool, unrecovered: list[bytes],
+    *, may_decline: bool = False,
+) -> KeyCount:  # fmt: skip
     """Count the keys that `scan` selects, up to the work limit. The auxiliary keys of locks are not counted.
 
     A key is appended to `unrecovered` if its local state may be stale, as after a restart (R65).
@@ -70,6 +78,10 @@ def count_keys(
     after = scan.after.encode()
     keys = 0
     steps = 0
+    row_count = 0
+    size_steps = 0
+    # A listing of one partition would load the values too, and a count that is under way would lose its progress.
+    may_decline = may_decline and len(scan.partitions) > 1 and not after
     lists_undecided = scan.options & m.SCAN_MARKS
     undecided: list[tuple[str, bytes]] = []
     occupied = _occupied(registers, reading, scan)
@@ -85,24 +97,46 @@ def count_keys(
         token_counter = store_start + _TOKENS if has_locks else b""
         key_at = len(store_start)
         steps += _SEEK_STEPS
+        stopped_at = ""
         with closing(reading.rows(store_start + start, store_start + prefix + _AFTER_PREFIX)) as rows:
             for row_key, key_state in rows:
                 if registers.scans.needs_recovery(row_key, key_state):
                     unrecovered.append(row_key)
                 body = registers.scans.visible(row_key, key_state, now_ms)
-                if row_key == token_counter or (_QUEUE_MARK in row_key and is_queue_key(row_key[key_at:].decode())):
-                    pass  # listings hide these keys of locks too
-                elif lists_undecided and registers.scans.may_hide(row_key, key_state):
+                # Listings hide these keys of locks too.
+                is_hidden = row_key == token_counter or (
+                    _QUEUE_MARK in row_key and is_queue_key(row_key[key_at:].decode())
+                )
+                if not is_hidden and lists_undecided and registers.scans.may_hide(row_key, key_state):
                     # This replica alone cannot tell whether the key exists, so the client finds out.
                     header = body and body_without_payload(body)
                     undecided.append((row_key[key_at:].decode(), m.UNDECIDED_MARK + header))
                     steps += _UNDECIDED_STEPS
-                elif body:  # it is empty if the key is deleted or has expired
+                elif body and not is_hidden:  # it is empty if the key is deleted or has expired
                     keys += 1
-                steps += 1 + held_bytes(key_state) // _STEP_BYTES
+                row_steps = held_bytes(key_state) // _STEP_BYTES
+                row_count += 1
+                size_steps += row_steps
+                steps += 1 + row_steps
                 if steps >= STEPS:
-                    return KeyCount(keys, finished, after=row_key[key_at:].decode(), undecided=undecided)
+                    stopped_at = row_key[key_at:].decode()
+                    break
+        if may_decline and size_steps >= max(_DECLINED_STEPS_MIN, _LARGE_STEPS * row_count):
+            if _has_headers(registers, scan):
+                mark("count-declines-large-values")
+                return KeyCount(keys=0, finished=0, after="", undecided=[])
+            may_decline = False
+        if stopped_at:
+            return KeyCount(keys, finished, after=stopped_at, undecided=undecided)
     return KeyCount(keys, finished=len(scan.partitions), after="", undecided=undecided)
+
+
+def _has_headers(registers: Registers, scan: m.Scan) -> bool:
+    """Return whether the name index has headers for the scan's first keys. That of SQLite never has."""
+    start = f"{scan.store}\0{scan.prefix}".encode()
+    headers: dict[bytes, bytes] = {}
+    found = registers.scans.keys_by_name(start, start + b"\xff", reverse=False, count=_NAMES_MIN, headers=headers)
+    return found is not None and bool(headers)
 
 
 def _occupied(registers: Registers, reading: LiveRows, scan: m.Scan) -> set[int] | None:

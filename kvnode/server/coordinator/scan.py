@@ -236,7 +236,8 @@ class Scans:
         unrecovered: list[bytes] = []
         has_locks = self._view.of_partition(scan.store, 0).store.type == "value"
         reading = LiveRows(self._registers)
-        count = count_keys(self._registers, reading, scan, self._clock.wall_ms(), has_locks, unrecovered)
+        now_ms = self._clock.wall_ms()
+        count = count_keys(self._registers, reading, scan, now_ms, has_locks, unrecovered, may_decline=True)
         reading.finish()
         if fresh := frozenset(unrecovered) - attempted:
             mark("count-waits-for-recovery")

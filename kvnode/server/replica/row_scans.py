@@ -1,6 +1,6 @@
 """Range scans of a replica's rows on disk.
 
-A scan does not fill the cache. If a key is already cached, its newer state in the cache is taken into account.
+A scan does not fill the register cache. If a key is already cached, its newer state in the cache is taken into account.
 """
 
 from __future__ import annotations

@@ -75,7 +75,10 @@ class DiskEngine:
         self._loop = loop
         self._syncer = Worker("kvnode-sync", loop)
         self._flusher = Worker("kvnode-flush", loop)
-        self._rows = LoggedRows(log, database, loop, self._syncer, self._flusher, self._on_failure, save_progress)
+        self._rows = LoggedRows(
+            log, database, loop, self._syncer, self._flusher, self._on_failure, save_progress,
+            name_cache_bytes=limits.register_bytes_max // 8,
+        )  # fmt: skip
         self.groups = groups = self._rows.groups
         self.space = SpaceMonitor(path, limits, groups, database)
         self._rows.before_append = self.space.check

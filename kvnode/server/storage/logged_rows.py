@@ -36,6 +36,7 @@ from kvnode.server.storage.log.files import WITNESS
 from kvnode.server.storage.log.pending_rows import Item, PendingRows, merge_newer
 from kvnode.server.storage.log.records import CHECKPOINT_KEY, NO_CHECKPOINT, RESUMED_KEY, Checkpoint, Rows, record_at
 from kvnode.server.storage.log.writer import LogWriter
+from kvnode.server.storage.name_cache import NameCache
 from kvnode.server.storage.name_index import NameIndex
 from kvnode.server.storage.name_listing import NameListing
 from kvnode.server.storage.row_codec import decode, decode_content, with_checksum
@@ -150,6 +151,7 @@ class LoggedRows:
         flusher: Worker,
         fatal: Callable[[BaseException], None],
         save_progress: SaveProgress,
+        name_cache_bytes: int,
     ) -> None:
         """Create the row store on `log` and `database`.
 
@@ -167,6 +169,7 @@ class LoggedRows:
         self.probe_disk: Callback = log.probe
         """These are attributes so that fault injection can replace them, which the compiled `log` does not allow."""
         self._database = database
+        self._names = NameCache(database, name_cache_bytes)
         self._save_progress = save_progress
         self._loop = loop
         self._syncer = syncer
@@ -262,11 +265,9 @@ class LoggedRows:
             return None
         start = name_codec.bound(start)
         end = name_codec.bound(end)
-        stored_headers: list[bytes] = []
-        entries = self._database.first_keys(start, end, reverse, count, None if headers is None else stored_headers)
-        if entries is None:
+        listing = self._stored_listing(start, end, reverse, count, headers)
+        if listing is None:
             return None
-        listing = NameListing(entries, reverse, count, headers, stored_headers)
         for pending in (self._previous, self._current):
             logged = pending.first_entries(start, end, reverse, count) if pending.rows else []
             if logged is None:
@@ -274,6 +275,18 @@ class LoggedRows:
             listing.add_logged(logged, pending.rows)
         keys = listing.keys()
         return None if listing.removals >= _REMOVED_MIN and self._are_mostly_removed(keys) else keys
+
+    def _stored_listing(
+        self, start: bytes, end: bytes, reverse: bool, count: int, headers: dict[bytes, bytes] | None
+    ) -> NameListing | None:
+        stored_headers: list[bytes] = []
+        if headers is None and not reverse:
+            cached = self._names.first(start, end, count)
+            return None if cached is None else NameListing(cached[0], cached[1], reverse, count, None, stored_headers)
+        entries = self._database.first_keys(start, end, reverse, count, None if headers is None else stored_headers)
+        if entries is None:
+            return None
+        return NameListing(entries, name_codec.row_keys(entries), reverse, count, headers, stored_headers)
 
     def _are_mostly_removed(self, keys: list[bytes]) -> bool:
         removed = 0
@@ -409,6 +422,7 @@ class LoggedRows:
         if not self._is_running:
             return
         items = self._previous.first(SLICE_ROWS, _SLICE_BYTES)
+        self._names.clear()
         assert self._target is not None
         try:
             is_written = self._database.write(items or [_item(self._target)])

@@ -150,7 +150,8 @@ class MemoryEngine:
         entries = self.disk.entries()
         found = entries[bisect_left(entries, name_codec.bound(start)) : bisect_left(entries, name_codec.bound(end))]
         found = (found[::-1] if reverse else found)[:count]
-        return NameListing(found, reverse, count, headers, [self.disk.headers[entry] for entry in found]).keys()
+        stored = [self.disk.headers[entry] for entry in found]
+        return NameListing(found, name_codec.row_keys(found), reverse, count, headers, stored).keys()
 
     def may_have_rows(self, start: bytes, end: bytes) -> bool:
         """Return whether there is a row with start <= key < end."""

@@ -10,11 +10,15 @@ class NameListing:
     """The first `count` row keys of a range of names, in order or in reverse."""
 
     def __init__(
-        self, entries: list[bytes], reverse: bool, count: int, headers: dict[bytes, bytes] | None, stored: list[bytes]
-    ) -> None:
-        """Begin with the database's `entries`. `headers` receives those of their `stored` values that are not empty."""
+        self, entries: list[bytes], keys: list[bytes], reverse: bool, count: int,
+        headers: dict[bytes, bytes] | None, stored: list[bytes],
+    ) -> None:  # fmt: skip
+        """Begin with the database's `entries` and their row `keys`, and take over both lists.
+
+        `headers` receives those of the entries' `stored` values that are not empty.
+        """
         self._entries = entries
-        self._keys = name_codec.row_keys(entries)
+        self._keys = keys
         self._reverse = reverse
         self._count = count
         self._headers = headers

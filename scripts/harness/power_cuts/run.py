@@ -119,7 +119,7 @@ class Run:
         self._is_recorded = records_progress
         self._acknowledged = self._synced = self._updates(_recovered_rows(disk, recovery), 0)
         del self._states[self._synced + 1 :]
-        rows = LoggedRows(log, disk.database, loop, loop.syncer, loop.flusher, _fail, save)  # type: ignore[arg-type]
+        rows = LoggedRows(log, disk.database, loop, loop.syncer, loop.flusher, _fail, save, 4096)  # type: ignore[arg-type]
         rows.resume(recovery)
         if recovery.tail:
             self.counts["resumed checkpoints" if recovery.tail.needs_both_segments else "resumed segments"] += 1
@@ -165,6 +165,8 @@ class Run:
             self.counts["index builds"] += rows.index.is_complete
         elif list(filter(rows.get, listed)) != sorted(filter(rows.get, (*_KEYS, _COUNT))):
             raise Violation("a listing by name differs from the rows")
+        elif rows.keys_by_name(b"", b"\xff", False, 100) != listed:
+            raise Violation("a listing through the name cache differs from one without it")
 
     def _update(self, rows: LoggedRows, sync: bool) -> None:
         """Submit a few rows. They join one group, and so must survive together or not at all."""

@@ -1,4 +1,4 @@
-"""Mutants of the digest cache (R251)."""
+"""Mutants of the digest cache and the scan cache (R251, R262)."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from kvnode.server.replica.register_cache import Registers
 from scripts.harness.simulator.patching import Patcher
 
 
-def _keep_digests_in(patch: Patcher, method: str) -> None:
+def _keep_in(patch: Patcher, method: str, cache: str = "_digests") -> None:
     original = getattr(Registers, method)
 
     def mutated(registers: Registers, *arguments: Any) -> Any:
         with Patcher() as inner:
-            inner.setattr(registers._digests, "forget", lambda key: None)
+            inner.setattr(getattr(registers, cache), "forget", lambda key: None)
             return original(registers, *arguments)
 
     patch.setattr(Registers, method, mutated)
@@ -23,17 +23,17 @@ def _keep_digests_in(patch: Patcher, method: str) -> None:
 
 def digest_survives_a_write(patch: Patcher) -> None:
     """Keep the digest of a key that enters the register cache, where writes, repairs and purges change it."""
-    _keep_digests_in(patch, "_admit")
+    _keep_in(patch, "_admit")
 
 
 def digest_survives_bulk_repair(patch: Patcher) -> None:
     """Keep the digest of an absent key that repair or streaming inserts without the register cache."""
-    _keep_digests_in(patch, "insert")
+    _keep_in(patch, "insert")
 
 
 def digest_survives_a_drop(patch: Patcher) -> None:
     """Keep the digest of a row that a change of the ring drops."""
-    _keep_digests_in(patch, "drop")
+    _keep_in(patch, "drop")
 
 
 def digest_is_cached_during_a_drop(patch: Patcher) -> None:
@@ -56,3 +56,18 @@ def digest_misses_a_new_floor(patch: Patcher) -> None:
 def any_digest_with_the_same_fields_confirms(patch: Patcher) -> None:
     """Disregard the versions in a digest along with its purge floor (R238)."""
     patch.setattr(optimistic_reads, "digests_differ_only_in_floor", lambda local, other: local[:1] == other[:1])
+
+
+def scanned_value_survives_a_write(patch: Patcher) -> None:
+    """Keep the scanned value of a key that enters the register cache."""
+    _keep_in(patch, "_admit", "scanned")
+
+
+def scanned_value_survives_a_drop(patch: Patcher) -> None:
+    """Keep the scanned value of a row that a change of the ring drops."""
+    _keep_in(patch, "drop", "scanned")
+
+
+def scanned_value_is_cached_during_a_drop(patch: Patcher) -> None:
+    """Keep the value of a dropped row that is scanned before its removal reaches the disk."""
+    patch.setattr(Registers, "offer_scanned", lambda registers, key, row: registers.scanned.offer(key, row))

@@ -1,20 +1,22 @@
-"""A digest or a header stands for its row only while that row is current and durable (R251, R252)."""
+"""A digest, header or scanned value stands for its row only while that is current and durable (R251, R252, R262)."""
 
 from __future__ import annotations
 
 from collections import deque
 
 import pytest
-from support.fixed_schedules import Broken, Case, both_ways
+from support.fixed_schedules import Broken, Case, both_ways, claim
 
 from kvclient.wire.values import NO_BALLOT, TOMBSTONE, body_pack
 from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_KEY_STATE, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_strong
-from kvnode.core.paxos.register import Digest, digests_differ_only_in_floor, make_digest
+from kvnode.core.paxos.register import Digest, digests_differ_only_in_floor, make_digest, visible_body
 from kvnode.server import messages as m
+from kvnode.server.coordinator.count import count_keys
 from kvnode.server.coordinator.page import PageReader
 from kvnode.server.replica.cached_register import memory_bytes
+from kvnode.server.replica.live_rows import LiveRows
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.memory import MemoryEngine
@@ -84,6 +86,10 @@ class Replica:
         reader.read()
         return reader.rows
 
+    def scan_twice(self):
+        self.page(m.SCAN_VALUES)
+        return self.page(m.SCAN_VALUES)
+
     def damage(self):
         self.engine.disk.rows[KEY] += b"?"
 
@@ -144,6 +150,24 @@ def a_delete_is_proposed_beside_a_large_row():
     assert replica.page(m.SCAN_VALUES | m.SCAN_HEADERS | m.SCAN_UNDECIDED) == [("key", b"")]
 
 
+def a_scanned_key_is_written_and_evicted():
+    replica = Replica({KEY: state(1)})
+    replica.scan_twice()
+    replica.write(state(2))
+    replica.finish()
+    replica.evict()
+    claim(replica.page(m.SCAN_VALUES) == [("key", visible_body(state(2)))], "the scan shows the new value")
+
+
+def a_scanned_key_is_replaced_in_a_change_of_the_ring():
+    replica = Replica({KEY: state(1)})
+    replica.scan_twice()
+    replica.registers.drop(KEY, state(2).overlay)
+    replica.scan_twice()
+    replica.finish()
+    claim(replica.page(m.SCAN_VALUES) == [("key", visible_body(state(2)))], "the scan shows the kept write")
+
+
 test_rule_holds, test_mutant_breaks_it = both_ways(
     [
         Case("R251", a_key_is_written_and_evicted, digests.digest_survives_a_write),
@@ -156,6 +180,9 @@ test_rule_holds, test_mutant_breaks_it = both_ways(
         Case("R252", repair_inserts_a_key, headers.header_shows_an_unsynced_repair),
         Case("R252", the_node_may_have_missed_writes, headers.header_skips_recovery),
         Case("R252", a_delete_is_proposed_beside_a_large_row, headers.header_hides_a_delta),
+        Case("R262", a_scanned_key_is_written_and_evicted, digests.scanned_value_survives_a_write),
+        Case("R262", a_scanned_key_is_replaced_in_a_change_of_the_ring, digests.scanned_value_survives_a_drop),
+        Case("R262", a_scanned_key_is_replaced_in_a_change_of_the_ring, digests.scanned_value_is_cached_during_a_drop),
     ]
 )
 
@@ -254,3 +281,67 @@ def test_a_confirming_node_without_stored_headers_loads_no_more_than_a_page_of_v
     replica.engine.disk.headers = dict.fromkeys(replica.engine.disk.headers, b"")
     assert len(replica.page(m.SCAN_VALUES, confirming=b"\1")) == len(replica.page(m.SCAN_VALUES)) == 4
     assert len(replica.page()) == 8
+
+
+def test_a_repeated_scan_reads_no_row_and_still_sees_the_expiry():
+    replica = Replica({KEY: state(1, expires_ms=5)})
+    rows = replica.scan_twice()
+    replica.damage()
+    assert replica.page(m.SCAN_VALUES, now_ms=4) == rows != []
+    assert replica.page(m.SCAN_VALUES, now_ms=5) == []
+
+
+def test_a_row_with_a_proposal_stays_undecided_in_repeated_scans():
+    proposal = Record(visible_body(state(2)), b"")
+    replica = Replica({KEY: state(1)._replace(promised=ballot(2), accepted_ballot=ballot(2), accepted=proposal)})
+    replica.scan_twice()
+    assert replica.page(m.SCAN_VALUES | m.SCAN_UNDECIDED) == [("key", b"")]
+
+
+def full_cache():
+    """Return a replica with 400 keys, whose cache is full with the first 60."""
+    keys = [b"\0\0s\0%03d" % number for number in range(400)]
+    replica = Replica(dict.fromkeys(keys, state(1, 1000)), registers_max=1000, register_bytes_max=105_000)
+    for key in keys[:60]:
+        replica.registers.get(key)
+    return replica.registers, keys
+
+
+def scan_from(registers, number, options=m.SCAN_SHARED_LIMIT):
+    PageReader(registers, m.Scan(0, "s", "", [0, 1], f"{number:03d}", 10, m.SCAN_VALUES | options), 0).read()
+
+
+@pytest.mark.parametrize(("passes", "options"), [(1, m.SCAN_SHARED_LIMIT), (3, 0)], ids=["short pages", "long scans"])
+def test_a_scan_of_a_whole_store_evicts_no_key(passes, options):
+    registers, keys = full_cache()
+    for number in [*range(0, 400, 10)] * passes:
+        scan_from(registers, number, options)
+    assert all(map(registers.peek, keys[:60]))
+
+
+def test_repeated_scans_borrow_half_of_the_cache_from_idle_keys_and_return_it():
+    registers, keys = full_cache()
+    for number in range(60, 390, 10):
+        for key in keys[:10]:
+            registers.get(key)
+        scan_from(registers, number)
+        scan_from(registers, number)
+        assert all(map(registers.peek, keys[:10]))
+        assert registers._total_bytes + registers.scanned.size_bytes <= 105_000
+    assert 45_000 < registers.scanned.size_bytes <= 52_500
+    for key in keys[10:200]:
+        registers.get(key)
+    assert registers.scanned.size_bytes == 0
+
+
+@pytest.mark.reaches("count-declines-large-values")
+def test_a_node_declines_to_count_only_large_values_that_have_headers():
+    def count(size, has_index=True):
+        replica = Replica({b"\0%cs\0%02d" % (number % 2, number): state(1, size) for number in range(20)})
+        replica.engine.has_index = has_index
+        scan = m.Scan(0, "s", "", [0, 1], "", 1, m.SCAN_COUNT)
+        counted = count_keys(replica.registers, LiveRows(replica.registers), scan, 0, False, [], may_decline=True)
+        return counted.keys, counted.finished, counted.after
+
+    assert count(100_000) == (0, 0, "")
+    assert count(20_000) == count(100_000, has_index=False) == (20, 2, "")

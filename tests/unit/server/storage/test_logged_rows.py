@@ -32,7 +32,9 @@ class Bench:
         log, recovery = start_log(disk, SEGMENT_RECORDS * BLOCK_BYTES, 1, disk.save_progress, may_resume=True)
         self.disk = disk
         self.database, self.loop = disk.database, loop
-        self.rows = LoggedRows(log, disk.database, loop, loop.syncer, loop.flusher, pytest.fail, disk.save_progress)
+        self.rows = LoggedRows(
+            log, disk.database, loop, loop.syncer, loop.flusher, pytest.fail, disk.save_progress, 4096
+        )
         self.rows.resume(recovery)
         self.acknowledged: list[bytes] = []
 
