@@ -191,13 +191,14 @@ def test_threads_share_a_bounded_number_of_connections_which_close_with_the_clie
 
 
 UNDER_GEVENT = """
-import os, sys
+import os, sys, warnings
 address, mode = sys.argv[1:]
 if mode == "asyncio":
     sys.modules["uvloop"] = None
 if mode == "preload":
     import kvclient.sync
     kv = kvclient.sync.connect(address)
+    warnings.filterwarnings("ignore", ".* is multi-threaded", DeprecationWarning)  # Python 3.12 warns of any thread
     if child := os.fork():
         sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 from gevent import monkey
