@@ -101,7 +101,7 @@ def find(ca: File = "", cert: File = "", key: File = "", token: str = "", *, kno
     found = Credentials(ca, os.fspath(cert), os.fspath(key), os.fspath(token))
     if not any(found[1:]):
         cert, key, token = (os.environ.get(name, "") for name in VARIABLES[1:4])
-        found = Credentials(ca, cert, key, token or token_file_in("KVNODE_TOKEN_FILE") or "")
+        found = Credentials(ca, cert, key, token or token_file_in("KVNODE_TOKEN_FILE"))
     if any(found[1:]) and not found.ca:
         raise InvalidRequest("a certificate or a token requires TLS: pass ca=..., or set KVNODE_CA")
     found.context()

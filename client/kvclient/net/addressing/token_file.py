@@ -23,16 +23,17 @@ class TokenFile:
 
     def read(self) -> str:
         """Return the token that the file holds now, or else the last one: the file may be in the middle of a change."""
-        if os.path.isfile(self._path):  # a pipe has no second token, and opening it could block
+        if os.path.isfile(self._path):  # opening a pipe could block
             with suppress(OSError, ConfigError):
                 self._token = read_text(self._path).strip() or self._token
         return self._token
 
 
-def token_file_in(variable: str) -> TokenFile | None:
-    """Return the token file that an environment variable names, or None if it is unset. Raises ConfigError."""
+def token_file_in(variable: str) -> TokenFile | str:
+    """Return the token file that a variable names, the token of a pipe, or "" if it is unset. Raises ConfigError."""
     token = token_in_file(variable)
-    return TokenFile(os.environ[variable], token) if token else None
+    # A pipe has no second token. Once it is closed, a path such as /dev/fd/63 may name any file that the program opens.
+    return TokenFile(os.environ[variable], token) if token and os.path.isfile(os.environ[variable]) else token
 
 
 def token_in_file(variable: str) -> str:

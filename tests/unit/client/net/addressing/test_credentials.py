@@ -79,6 +79,22 @@ def test_a_pipe_is_read_once_for_all_clients(config: Config, monkeypatch: pytest
         os.close(reader)
 
 
+def test_a_file_that_takes_over_the_descriptor_of_a_pipe_is_not_sent_as_the_token(
+    config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reader, writer = os.pipe()
+    os.write(writer, b"abc\n")
+    os.close(writer)
+    monkeypatch.setenv("KVNODE_TOKEN_FILE", f"/dev/fd/{reader}")
+    try:
+        found = credentials.find(ca=config.ca)
+        with open(__file__, "rb") as other:
+            os.dup2(other.fileno(), reader)
+        assert found.hello_fields == {"token": "abc"}
+    finally:
+        os.close(reader)
+
+
 def test_credentials_require_tls(config: Config) -> None:
     for given in ({"token": "abc"}, {"cert": config.pair("shop")[0]}):
         with pytest.raises(InvalidRequest, match="requires TLS: pass ca="):
