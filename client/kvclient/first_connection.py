@@ -100,9 +100,10 @@ class FirstConnection(Generic[Client]):
         if self._attempt is None or (self._attempt.done() and self.client is None):
             if self._timer is not None:
                 self._timer.cancel()
-            self._attempt = tasks.start(self._connect(wait_s))
+            self._attempt = tasks.bare_context().run(tasks.start, self._connect(wait_s))
             cancel_loop_hook = loop_end.register(self._stop_retrying)
-            self._attempt.add_done_callback(partial(self._on_attempt_done, cancel_loop_hook))
+            on_done = partial(self._on_attempt_done, cancel_loop_hook)
+            self._attempt.add_done_callback(on_done, context=tasks.bare_context())
         return self._attempt
 
     async def _connect(self, wait_s: float) -> Client:

@@ -39,6 +39,7 @@ from kvclient.ops.locks.lock import is_lock
 from kvclient.ops.requests.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
 from kvclient.options import MAX_AGE_S_MAX, Options, key_bytes, parse_settings, parse_ttl_ms, seconds, store_prefix
 from kvclient.store.prefixes import open_listing, scan_span
+from kvclient.tasks import carried
 from kvclient.transaction import OPERATIONS_MAX, BoundedAdd, Operation
 from kvclient.units import ambiguity, parse_seconds
 
@@ -69,6 +70,8 @@ __all__ = [  # noqa: RUF022
     "ClientRequest", "ConnectionPool", "EXPIRED", "Options", "Reply", "UNSENT",
     # Read a clock that tests cannot freeze, or replace the client's clock and randomness in a simulation.
     "runtime",
+    # Keep a context variable of the simulator in the client's background tasks.
+    "carried",
     # Reach the clients of a program under test, and find the locks that it has left.
     "is_lock", "recording",
 ]

@@ -35,6 +35,7 @@ from kvclient.options import store_prefix
 from kvclient.state.locks import Claim
 from kvclient.store import Store
 from kvclient.store.base import NOT_PICKLED, name_class_after, name_methods_after
+from kvclient.tasks import let_others_run
 
 
 class _Clients:
@@ -65,7 +66,9 @@ class _Clients:
 
     async def get(self, timeout_s: float) -> Any:
         """Return the client of the running loop, after waiting up to `timeout_s` for it to connect."""
-        self.check_open()
+        if self._is_closed:
+            await let_others_run()
+            raise client_closed()
         process, _ = place = os.getpid(), asyncio.get_running_loop()
         if place not in self._places:
             for ended in [each for each in list(self._places) if each[0] == process and each[1].is_closed()]:

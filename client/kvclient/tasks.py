@@ -14,7 +14,7 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar
 from functools import wraps
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
@@ -23,6 +23,8 @@ GRACE_S: Final = 1.0
 _AWAITS_MAX: Final = 16
 """More than the number of nested blocks that await something when a task of the client ends."""
 _hidden: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet[asyncio.Task[Any]]]] = WeakKeyDictionary()
+_carried: Final[list[ContextVar[Any]]] = []
+"""The context variables of tracing, of recordings and of the simulator."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -98,12 +100,31 @@ def is_simulated() -> bool:
     return hasattr(asyncio.get_running_loop(), "connects_by_name")
 
 
-def bare_context() -> Context:
-    """Return a context for the tasks and callbacks of a lock, which must not keep the program's `Lock` alive.
+def carried(variable: ContextVar[T]) -> ContextVar[T]:
+    """Let `bare_context` keep the value of `variable`, which must not refer to the program's objects. Return it."""
+    _carried.append(variable)
+    return variable
 
-    A web framework has its request in a context variable, and the request may refer to the lock, as Flask's `g` does.
+
+def bare_context() -> Context:
+    """Return a context without the program's variables, for a task or callback that can outlast the current call.
+
+    A web framework has its request in a context variable, and the request may refer to a lock, as Flask's `g` does.
+    A copy of that context would keep the lock from being dropped, so it would be renewed for ever (R228).
     """
-    return copy_context() if is_simulated() else Context()  # the simulator finds a task's process in its context
+    context = Context()
+    for variable in _carried:
+        if (value := variable.get(None)) is not None:
+            context.run(variable.set, value)
+    return context
+
+
+async def let_others_run() -> None:
+    """Suspend once, before raising an error that has needed no wait, such as that of a closed client.
+
+    A loop that retries would otherwise freeze the event loop (R80).
+    """
+    await asyncio.sleep(0)
 
 
 class _Unwind(BaseException):

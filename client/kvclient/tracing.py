@@ -23,6 +23,7 @@ from kvclient import errors
 from kvclient.call_kinds import CALLS
 from kvclient.errors import ConfigError, InvalidRequest, KvError
 from kvclient.options import Tracing
+from kvclient.tasks import carried
 from kvclient.wire.values import KEY_BYTES_MAX
 
 VARIABLE: Final = "KVNODE_TRACING"
@@ -36,7 +37,7 @@ _WITHOUT_VALUES: Final = (
 )  # fmt: skip
 """The errors whose messages never quote a value."""
 
-_call_span: Final[ContextVar[Any]] = ContextVar("the span of the call that is running", default=None)
+_call_span: Final[ContextVar[Any]] = carried(ContextVar("the span of the call that is running", default=None))
 _expected: Final[ContextVar[tuple[type[Exception], ...]]] = ContextVar("the caller's ordinary answers", default=())
 _log = logging.getLogger(__name__)
 

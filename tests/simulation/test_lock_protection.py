@@ -2,12 +2,15 @@
 
 import asyncio
 import gc
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from contextvars import ContextVar
 from dataclasses import replace
+from unittest.mock import create_autospec
 
 import pytest
 
 import kvclient
+import kvnode
 from kvclient.net.connections.connection import NodeConnection
 from kvclient.testing import Simulator
 from kvclient.wire import client_messages as m
@@ -74,6 +77,28 @@ def test_a_dropped_key_lasts_one_ttl_from_then_and_causes_one_warning(lazy, call
     assert ["'job'" in message for message in drops(caplog)] == [True]
 
 
+@both_clients
+@pytest.mark.parametrize("call", ["lock", "keep_alive"])
+@pytest.mark.parametrize("observer", [None, "tracing", "recording"])
+def test_a_key_that_only_a_finished_request_refers_to_counts_as_dropped(lazy, call, observer, caplog, monkeypatch):
+    request = ContextVar("request")
+    if observer == "tracing":
+        pytest.importorskip("opentelemetry.trace")
+        monkeypatch.setenv("KVNODE_TRACING", "true")
+
+    async def scenario(sim, kv, other):
+        # As in a server, the task outlives the request. A lazy client also connects during the request.
+        token = request.set(kv.lock("job", ttl=TTL_S) if call == "lock" else kv.keep_alive("job", 1, ttl=TTL_S))
+        await request.get().__aenter__()
+        request.reset(token)
+        await asyncio.sleep(TTL_S + SPARE_S)
+        assert not await other.exists("job")
+
+    with kvnode.History() if observer == "recording" else nullcontext():
+        play(scenario, lazy)
+    assert len(drops(caplog)) == 1
+
+
 def test_closing_the_client_releases_its_dropped_keys():
     async def scenario(sim, kv, other):
         await kv.lock("job", ttl=TTL_S).acquire()
@@ -107,6 +132,14 @@ def test_a_lock_can_be_used_again_after_its_lease_has_released_it():
             assert not await other.exists("job")
 
     play(scenario)
+
+
+def test_the_acquire_of_a_mocked_lock_can_be_awaited():
+    async def use(lock):
+        await lock.acquire()
+        lock.acquire.assert_awaited_once_with()
+
+    asyncio.run(use(create_autospec(kvclient.Lock, instance=True)))
 
 
 # -- a lost lock
@@ -171,11 +204,7 @@ async def fail(kv, lease):
     raise LookupError
 
 
-async def release(kv, lease):
-    await lease.release()
-
-
-@pytest.mark.parametrize("last_step", [ask, wait, transact, fail, release])
+@pytest.mark.parametrize("last_step", [ask, wait, transact, fail])
 def test_a_block_raises_no_lock_lost_after(last_step):
     async def scenario(sim, kv, other):
         with suppress(LookupError):
@@ -186,6 +215,18 @@ def test_a_block_raises_no_lock_lost_after(last_step):
         assert lease.lost
 
     play(scenario)
+
+
+@both_clients
+def test_a_release_inside_the_block_does_not_hide_an_earlier_loss(lazy):
+    async def scenario(sim, kv, other):
+        with pytest.raises(kvclient.LockLost):  # noqa: PT012
+            async with kv.lock("job", ttl=TTL_S) as lease:
+                await other.delete("job")
+                await asyncio.sleep(TTL_S / 2)
+                await lease.release()
+
+    play(scenario, lazy)
 
 
 def test_neither_a_recording_nor_a_repr_tells_the_program_of_the_loss():

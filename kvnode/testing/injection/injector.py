@@ -27,6 +27,7 @@ from kvclient.ops.requests.strong_write import mutate
 from kvclient.ops.transactions.transact import KeySteps
 from kvclient.ops.updates.update import Update
 from kvclient.recording import Step, TransactionObserver
+from kvclient.tasks import carried
 from kvclient.wire.client_messages import Applied
 from kvnode.faults import call_faults
 from kvnode.faults.call_faults import CallFaults
@@ -69,7 +70,7 @@ class _Request:
 
 
 _requests: Final[WeakKeyDictionary[current_request.Request, _Request]] = WeakKeyDictionary()
-_outer: Final[ContextVar[_Outer | None]] = ContextVar("the program's call", default=None)
+_outer: Final[ContextVar[_Outer | None]] = carried(ContextVar("the program's call", default=None))
 _leases: Final[dict[Holder, tuple[int, CallFaults]]] = {}
 """The locks of this process, each with the thread or task that holds it."""
 if hasattr(os, "register_at_fork"):

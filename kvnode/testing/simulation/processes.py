@@ -13,9 +13,11 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, TypeVar
 
+from kvclient.internal import carried
+
 T = TypeVar("T")
 
-CURRENT_PROCESS: ContextVar[SimProcess] = ContextVar("process")
+CURRENT_PROCESS: ContextVar[SimProcess] = carried(ContextVar("process"))
 
 
 class SimProcess:

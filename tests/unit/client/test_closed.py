@@ -41,3 +41,26 @@ def test_no_call_gets_a_retryable_error_from_a_closed_client(pending_s, lazy):
     Simulator(config.local(3))(scenario, seeds=1)
     assert not "\n".join(f"{name}: {error!r}" for name, error in errors.items() if error.retryable)
     assert errors.keys() >= {"get", "put", "update", "scan", "watch", "watch_prefix"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lazy", [False, True])
+def test_a_loop_that_retries_any_call_of_a_closed_client_lets_other_tasks_run(lazy):
+    freezing = []
+
+    async def scenario(simulation):
+        async with kvclient.connect(simulation.address, lazy=lazy) as kv:
+            await kv.put("k", 1)
+        for name, call in CALLS.items():
+            if "close" in name or name == "add, with an id":  # these begin with a function that cannot suspend
+                continue
+            has_run = asyncio.Event()
+            asyncio.get_running_loop().call_soon(has_run.set)
+            try:
+                await call(kv)
+            except kvclient.KvError:
+                if not has_run.is_set():
+                    freezing.append(name)
+
+    Simulator(config.local(1))(scenario, seeds=1)
+    assert freezing == []

@@ -54,16 +54,18 @@ def test_a_dropped_client_lets_its_key_expire_and_then_ends(served, call, caplog
     assert [each for each in served.requests(m.Mutate) if each.action == m.DELETE] == []
 
 
-def test_a_lock_in_the_context_of_a_finished_request_counts_as_dropped(kv, caplog):
+@pytest.mark.parametrize("lazy", [False, True])
+def test_a_lock_in_the_context_of_a_finished_request_counts_as_dropped(served, lazy, caplog):
     request = ContextVar("request")
 
     def serve():
         request.set(kv.lock("job", ttl=600))
         request.get().acquire()
 
-    copy_context().run(serve)
-    until(lambda: drops(caplog))
-    assert kv.exists("job")
+    with kvclient.sync.connect(served.nodes[0].address, timeout=60, consistency="strong", lazy=lazy) as kv:
+        copy_context().run(serve)
+        until(lambda: drops(caplog))
+        assert kv.exists("job")
 
 
 def test_a_block_raises_lock_lost_but_a_release_does_not(kv):

@@ -12,6 +12,7 @@ from kvclient.net.connections.framing import FLUSH_BYTES
 from kvclient.net.connections.hedging import CHECK_S, READ, TRANSACTION, Hedging, Outlier
 from kvclient.net.connections.replies import Late
 from kvclient.net.connections.request_table import RequestTable
+from kvclient.tasks import bare_context
 
 
 class HedgeTimer:
@@ -112,7 +113,7 @@ class HedgeTimer:
                 entry.is_reported = True
                 future.set_result(Late(entry))
         if self._is_running:
-            self._loop.call_later(CHECK_S, self.check)
+            self._loop.call_later(CHECK_S, self.check, context=bare_context())
         else:
             policy.silent.discard(self)
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 from kvclient.net.connections.hedging import READ
 from kvclient.net.connections.node_health import NodeHealth
 from kvclient.net.connections.replies import EXPIRED, LOST, UNSENT, Pending
+from kvclient.tasks import bare_context
 from kvclient.wire.write_flags import request_number
 
 _EXPIRY_INTERVAL_MIN_S: Final = 0.005
@@ -133,7 +134,7 @@ class RequestTable:
             self._expiry_timer.cancel()
         self._expiry_at = at_s
         self.timer_due_s = max(at_s, self._loop.time())
-        self._expiry_timer = self._loop.call_at(at_s, self._expire)
+        self._expiry_timer = self._loop.call_at(at_s, self._expire, context=bare_context())
         if (callback := self._on_next_request) is not None:
             self._on_next_request = None
             callback()

@@ -21,7 +21,6 @@ from kvclient.item import Item
 from kvclient.net.routing.pool import task_failure
 from kvclient.ops.locks.lock_queue import LockStore
 from kvclient.ops.locks.loss import Loss
-from kvclient.ops.locks.ownership import start_apart
 from kvclient.ops.requests.context import ClientContext
 from kvclient.state.locks import RenewalTimer
 from kvclient.wire.lock_keys import TOKENS
@@ -63,7 +62,7 @@ class Holder:
         self._timer = RenewalTimer(context.pool.stalls)
         self.taken: asyncio.Future[KvError | None] = context.loop.create_future()
         """Resolves to None when the lock is acquired, or to the error if acquiring it fails."""
-        self.task = start_apart(context, self._keep())
+        self.task = context.pool.start(self._keep())
         context.locks.track(self.task, self._timer, self.give_back)
 
     def __str__(self) -> str:

@@ -16,7 +16,7 @@ from kvclient import tasks
 from kvclient.errors import KvError, client_closed
 from kvclient.item import item_content
 from kvclient.net.routing.pool import task_failure
-from kvclient.ops.locks.ownership import Ownership, start_apart
+from kvclient.ops.locks.ownership import Ownership
 from kvclient.ops.requests import results, strong_write
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.mutation import Mutation
@@ -45,8 +45,9 @@ class Block:
         self._entered: list[tuple[_Heartbeat, asyncio.Task[None], Ownership]] = []
 
     async def __aenter__(self) -> None:
+        await self._context.pool.check_can_start()
         heartbeat = self._new_heartbeat()
-        task = start_apart(self._context, heartbeat.run())
+        task = self._context.pool.start(heartbeat.run())
         self._context.locks.track(task, heartbeat.timer, heartbeat.timer.stop)  # closing the client deletes the key too
         try:
             if (error := await asyncio.shield(heartbeat.started)) is not None:

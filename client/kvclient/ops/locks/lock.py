@@ -75,6 +75,7 @@ class LockRequest(NamedTuple):
 @tasks.context_manager
 async def hold(context: ClientContext, store: LockStore, request: LockRequest) -> AsyncIterator[Holder]:
     """Acquire a lock, and hold it for the duration of the context."""
+    await context.pool.check_can_start()
     locks = context.locks
     # The reference is weak, because a finished task's result or traceback may refer to the lease.
     caller = store.name, request.key, request.thread or ref(asyncio.current_task() or context.loop)

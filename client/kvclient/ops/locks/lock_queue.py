@@ -40,7 +40,6 @@ from kvclient import runtime, tasks
 from kvclient.errors import EtagMismatch, InternalError, KvError, OutcomeUnknown, client_closed
 from kvclient.item import Item
 from kvclient.net.routing.pool import task_failure
-from kvclient.ops.locks.ownership import start_apart
 from kvclient.ops.requests.context import ClientContext
 from kvclient.options import Concurrency, Consistency, Ttl
 from kvclient.wire.lock_keys import presence_key, queue_key
@@ -255,7 +254,7 @@ class LockQueue:
     async def wait_for_turn(self, waiter: Waiter) -> None:
         """Wait until all earlier waiters have left. After a KvError, the call can be repeated."""
         if self._publisher is None:
-            publisher = self._publisher = start_apart(self._context, self._publish())
+            publisher = self._publisher = self._context.pool.start(self._publish())
             self._context.locks.leases[publisher] = lambda: self._fail(client_closed())
             publisher.add_done_callback(self._on_publisher_done, context=tasks.bare_context())
         while self._failure is None and not (waiter.ticket and self._waiters and self._waiters[0] is waiter):

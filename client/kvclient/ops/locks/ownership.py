@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
 from weakref import ref
 
 from kvclient import tasks
@@ -32,7 +31,7 @@ class Ownership:
         self._task = asyncio.current_task()
         """The task that has entered the block, until it ends. asyncio would let the collector destroy it meanwhile."""
         if self._task is not None:
-            self._task.add_done_callback(self._forget_task)
+            self._task.add_done_callback(self._forget_task, context=tasks.bare_context())
 
     def end(self) -> None:
         """Stop observing the handle. Idempotent."""
@@ -53,10 +52,3 @@ class Ownership:
     def _drop(self) -> None:
         self.end()
         self._on_dropped()
-
-
-def start_apart(context: ClientContext, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-    """Start a background task without the caller's context variables, unless spans or a recording need them."""
-    if context.options.tracing or context.hook.observer is not None:
-        return context.pool.start(work)
-    return tasks.bare_context().run(context.pool.start, work)

@@ -42,7 +42,6 @@ from kvclient.errors import (
     NotConnected,
     Overloaded,
     QuorumUnreachable,
-    client_closed,
 )
 from kvclient.net.connections.connection import NodeConnection
 from kvclient.net.connections.replies import EXPIRED, LOST, UNSENT, Late, Reply
@@ -181,9 +180,8 @@ class Failover:
             await connection_checks.check_all(context.pool, self._deadline_s)
         paused = False
         while True:
+            await context.pool.check_open()
             left_s = self._deadline_s - context.loop.time()
-            if context.pool.is_closed:
-                raise client_closed()
             if left_s <= 0:
                 raise context.pool.stalls.explain(self._deadline_error())
             if (again := self._overloaded()) is not None:

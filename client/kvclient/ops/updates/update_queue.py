@@ -67,6 +67,7 @@ class UpdateQueue:
 
     async def take(self, call: Update) -> Item:
         """Queue a call, wait until it has been applied, and return its item or raise its error."""
+        await self._context.pool.check_can_start()
         queue = self._busy.get(call.name) or self._idle.pop(call.name, None) or _KeyQueue(self._context)
         self._busy[call.name] = queue
         timer = self._context.loop.call_at(call.deadline_s + LATE_S, self._expire, call)

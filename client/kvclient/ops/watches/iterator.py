@@ -12,6 +12,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
+from kvclient.tasks import let_others_run
+
 T = TypeVar("T")
 
 
@@ -70,14 +72,6 @@ class AsyncWatch(AsyncGenerator[T, None]):
         self._step = None
         if (interrupt := self._interrupt) is not None:
             interrupt()
-
-
-async def let_others_run() -> None:
-    """Suspend once, before a watch raises an error.
-
-    Some errors need no wait, such as that of a closed client. A loop that retries would then freeze the event loop.
-    """
-    await asyncio.sleep(0)
 
 
 def call_on(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:

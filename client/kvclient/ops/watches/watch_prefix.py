@@ -27,10 +27,11 @@ from kvclient.errors import KvError, client_closed
 from kvclient.item import Item, V
 from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.listings.scan_reader import read_quorum
-from kvclient.ops.watches.iterator import call_on, let_others_run
+from kvclient.ops.watches.iterator import call_on
 from kvclient.ops.watches.prefix_confirmation import read_confirmed
 from kvclient.ops.watches.prefix_subscriptions import Subscriptions
 from kvclient.ops.watches.watch import PAUSE_S, is_outage, report_outage
+from kvclient.tasks import let_others_run
 from kvclient.wire.lock_keys import TOKENS, is_queue_key
 from kvclient.wire.values import NO_VERSION, Version, version_timestamp_ms
 
@@ -177,7 +178,7 @@ class PrefixWatch(Generic[V]):
             if (step := self._next_step()) is None:
                 await self._idle()  # not in a task, which would keep an unreferenced watch alive
                 return
-            self._step = self._pool.start(self._run(step))
+            self._step = self._pool.start(self._run(step), runs_program_code=True)
         await asyncio.wait((self._step,))
         failure = self._failure
         self._failure = None

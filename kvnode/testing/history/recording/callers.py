@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary, ref
 
 import kvclient
 import kvnode
+from kvclient.tasks import carried
 from kvnode.testing.history.recording.records import Origin
 from kvnode.util import current_request
 
@@ -34,8 +35,9 @@ _COMMANDS: Final = tuple(os.path.join(kvnode.__path__[0], "tools", name, "") for
 _STANDARD: Final = os.path.dirname(threading.__file__) + os.sep
 _SCRIPTS: Final = sysconfig.get_path("scripts") + os.sep
 
-inherited: Final[ContextVar[Origin | None]] = ContextVar("origin of the recorded call", default=None)
+inherited: Final[ContextVar[Origin | None]] = carried(ContextVar("origin of the recorded call", default=None))
 """The origin of the calls that the client makes on the program's behalf, in its own threads and tasks."""
+carried(current_request.served)  # the writes of a lock's key belong to the gateway's request
 _numbers: Final[WeakKeyDictionary[object, int]] = WeakKeyDictionary()
 _chains: Final[WeakKeyDictionary[object, tuple[tuple[int, ...], list[ref[Any]]]]] = WeakKeyDictionary()
 _counter: Final = count(1)

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, TypeVar
 from kvclient.internal import CALLS, Quorum, runtime
 from kvclient.ops.requests.context import ClientContext
 from kvclient.recording import Step
+from kvclient.tasks import carried
 from kvnode.faults import sites
 from kvnode.faults.call_faults import CallFaults
 from kvnode.faults.injections import Kind
@@ -64,7 +65,7 @@ class HeldUpdate(NamedTuple):
     released: asyncio.Event
 
 
-details: Final[ContextVar[Details | None]] = ContextVar("the details of the program's call", default=None)
+details: Final[ContextVar[Details | None]] = carried(ContextVar("the details of the program's call", default=None))
 
 
 class AimedFaults(CallFaults):

@@ -36,6 +36,7 @@ from types import FrameType
 from typing import Any, Final, NamedTuple
 
 from kvclient import KvError
+from kvclient.tasks import carried
 from kvnode.testing.history.recording import callers
 from kvnode.testing.injection.aimed import runners
 from kvnode.testing.injection.aimed.trace import Meaning, Trace, Uncaught
@@ -58,7 +59,7 @@ class Stack(NamedTuple):
     """False in a thread of the program's own, such as a job's. A response at that time says nothing about the call."""
 
 
-inherited: Final[ContextVar[Stack | None]] = ContextVar("the stack of the program's call", default=None)
+inherited: Final[ContextVar[Stack | None]] = carried(ContextVar("the stack of the program's call", default=None))
 """The stack with which the program's call began. A blocking call continues in the client's thread, which lacks it."""
 
 
