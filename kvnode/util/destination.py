@@ -20,6 +20,7 @@ from typing import IO
 
 from kvclient.errors import ConfigError
 from kvnode.util import files
+from kvnode.util.continuous_mark import is_continuous_backup
 
 STANDARD = Path("-")
 """The path "-", which means stdout as an output file and stdin as an input file."""
@@ -142,6 +143,7 @@ def _stream(path: Path) -> Iterator[IO[bytes]]:
 
 @contextmanager
 def _replacing(path: Path, command: str, tag: str) -> Iterator[IO[bytes]]:
+    _refuse_continuous_backup(path, command)
     draft = partial_path(path, tag)
     with files.open_own(draft) as file:
         try:
@@ -157,9 +159,18 @@ def _replacing(path: Path, command: str, tag: str) -> Iterator[IO[bytes]]:
             yield file
             file.flush()
             os.fsync(file.fileno())
+            _refuse_continuous_backup(path, command)  # a follower may have started meanwhile
             draft.replace(path)
         except BaseException:
             if not tag:
                 draft.unlink(missing_ok=True)
             raise
     files.sync_folder(path.parent)
+
+
+def _refuse_continuous_backup(path: Path, command: str) -> None:
+    if is_continuous_backup(path):
+        raise ConfigError(
+            f"{path} is a continuous backup, and this {command} would erase all its points; choose another file, or"
+            f" continue it with `kvnode backup --follow {path}`"
+        )

@@ -1,0 +1,6 @@
+"""`kvnode backup --follow`, and the SQLite file that it writes: a series of snapshots, each of which is a *point*.
+
+`layout` is the file format, and `point` describes one point. `writer` adds and removes points. `reader` reads them,
+also while the follower writes. `verification` checks the whole file, and `comparison` checks one point against a
+snapshot.
+"""

@@ -1,0 +1,167 @@
+"""The format of a continuous backup: its tables, and the encoding of a value. See docs/development/formats.md.
+
+A *record* is one value of one key. It is stored once, with the range of points that have it. If "stock" is 9 at points
+1 to 3 and 8 since point 4, then `past` has a row with first = 1 and ended = 4, and `live` has one with first = 4.
+Reading a point thus costs its keys and the changes since, however long the history before it is.
+
+Keys and values appear only in `slots`, so that they can be erased. The other tables have their hashes.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from hashlib import blake2b
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from kvclient import InvalidRequest, Item
+from kvclient.internal import item_content, item_expires_ms
+from kvclient.wire.values import Version
+from kvnode.util.continuous_mark import APPLICATION_ID
+
+FORMAT = 1
+SCHEMA = f"""
+PRAGMA application_id = {APPLICATION_ID};
+PRAGMA user_version = {FORMAT};
+CREATE TABLE remembered (name TEXT PRIMARY KEY, json BLOB NOT NULL) WITHOUT ROWID;
+CREATE TABLE scopes (id INTEGER PRIMARY KEY, json BLOB NOT NULL);
+CREATE TABLE points (
+    number INTEGER PRIMARY KEY, time_ms INTEGER NOT NULL, interval_ms INTEGER NOT NULL, covered_ms INTEGER NOT NULL,
+    keys INTEGER NOT NULL, digest INTEGER NOT NULL, scope INTEGER NOT NULL, checksum INTEGER NOT NULL
+);
+CREATE TABLE live (
+    name BLOB PRIMARY KEY, first INTEGER NOT NULL, hash INTEGER NOT NULL, slot INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE TABLE past (
+    ended INTEGER NOT NULL, name BLOB NOT NULL, first INTEGER NOT NULL, hash INTEGER NOT NULL, slot INTEGER NOT NULL,
+    PRIMARY KEY (ended, name)
+) WITHOUT ROWID;
+CREATE INDEX past_by_name ON past (name);
+CREATE TABLE slots (id INTEGER PRIMARY KEY, record BLOB NOT NULL);
+CREATE TABLE free_slots (size INTEGER NOT NULL, id INTEGER NOT NULL, PRIMARY KEY (size, id)) WITHOUT ROWID;
+"""
+ROWS_AT_POINT = """(
+    SELECT name, hash, slot FROM live WHERE first <= :point
+    UNION ALL SELECT name, hash, slot FROM past WHERE ended > :point AND first <= :point
+)"""
+"""A subquery for the keys of the point with the number `:point`."""
+HASHES = 1 << 63
+"""Hashes and their sums are taken modulo this number, because SQLite's integers are signed."""
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MS = timedelta(milliseconds=1)
+_LENGTH_BYTES = 4
+_NAME_BYTES = 16
+_CACHE_KIB = 32 << 10
+_BUSY_S = 10.0
+
+Page = Mapping[str, Sequence[Item]]
+"""Some items of a snapshot, by the name of their store."""
+
+
+class Damaged(InvalidRequest):
+    """A continuous backup is corrupt, or was copied while the follower wrote it."""
+
+    def __init__(self, path: Path, cause: object) -> None:
+        super().__init__(
+            f"{path} is damaged, or was copied while the follower wrote it ({cause}); use another copy, or see whether"
+            f" `kvnode restore {path} --check` finds earlier points intact"
+        )
+
+
+class Record(NamedTuple):
+    """One value of one key. Like a backup, it has no version."""
+
+    store: str
+    key: str
+    expires_ms: int
+    created_ms: int
+    content: bytes
+    state: bytes
+
+    def item(self) -> Item:
+        """Return the value as an item, whose version is empty."""
+        return Item(self.key, Version(b""), self.content, self.expires_ms, self.created_ms, None, self.state)
+
+
+_pack = msgspec.msgpack.Encoder().encode
+_unpack = msgspec.msgpack.Decoder(Record).decode
+
+
+def name_of(store: str, key: str) -> bytes:
+    """Return the hash by which the file finds a key. It is cryptographic, because users choose the keys."""
+    return blake2b(f"{store}\0{key}".encode(), digest_size=_NAME_BYTES).digest()
+
+
+def encode_page(page: Page) -> dict[bytes, bytes]:
+    """Return the encoded record of each item, by its `name_of`."""
+    return {name_of(store, item.key): _encode(store, item) for store, items in page.items() for item in items}
+
+
+def _encode(store: str, item: Item) -> bytes:
+    created_ms = ((item.created_at or EPOCH) - EPOCH) // MS
+    packed = _pack((store, item.key, item_expires_ms(item), created_ms, item_content(item), item.state))
+    return len(packed).to_bytes(_LENGTH_BYTES, "big") + packed
+
+
+def unpadded(slot: object) -> bytes:
+    """Return the encoded record at the start of a slot. A damaged slot gives bytes with the wrong hash."""
+    if not isinstance(slot, bytes):
+        return b""
+    return slot[: _LENGTH_BYTES + int.from_bytes(slot[:_LENGTH_BYTES], "big")]
+
+
+def decode(encoded: bytes) -> Record:
+    """Decode a record. Raises msgspec.DecodeError."""
+    return _unpack(encoded[_LENGTH_BYTES:])
+
+
+def hash_of(encoded: bytes) -> int:
+    """Return the hash of an encoded record. A point's digest is the sum of these."""
+    return xxh3_64_intdigest(encoded) % HASHES
+
+
+def connect(path: Path, options: str) -> sqlite3.Connection:
+    """Open a continuous backup with the `options` of an SQLite URI. Raises InvalidRequest and sqlite3.Error.
+
+    The connection begins no transaction by itself. Any thread may use it, but only one at a time.
+    """
+    uri = f"{path.absolute().as_uri()}?{options}"
+    db = sqlite3.connect(uri, uri=True, timeout=_BUSY_S, isolation_level=None, check_same_thread=False)
+    try:
+        db.execute("PRAGMA trusted_schema = OFF")
+        if db.execute("PRAGMA application_id").fetchone() != (APPLICATION_ID,):
+            raise InvalidRequest(f"{path} is not a continuous backup; name the file of `kvnode backup --follow`")
+        if (found := db.execute("PRAGMA user_version").fetchone()[0]) != FORMAT:
+            raise InvalidRequest(f"{path} has format {found}, and this release reads format {FORMAT}; upgrade kvnode")
+        db.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
+    except BaseException:
+        db.close()
+        raise
+    return db
+
+
+def is_environmental(error: sqlite3.Error) -> bool:
+    """Return whether `error` comes from the disk, the permissions or another process, and not from the file's bytes."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF in (
+        sqlite3.SQLITE_BUSY, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_PERM,
+        sqlite3.SQLITE_PROTOCOL, sqlite3.SQLITE_READONLY,
+    )  # fmt: skip
+
+
+@contextmanager
+def reading(path: Path) -> Iterator[None]:
+    """A context manager that turns the errors of reading `path` into InvalidRequest, or its subclass `Damaged`."""
+    try:
+        yield
+    except sqlite3.Error as error:
+        if is_environmental(error):
+            raise InvalidRequest(f"cannot read {path}: {error}") from error
+        raise Damaged(path, error) from error
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise Damaged(path, error) from error
