@@ -57,6 +57,8 @@ class Footprint(NamedTuple):
 
     The limit is constant. The engine reserves enough free disk space to write that many bytes.
     """
+    snapshot_copies: int = 0
+    """Number of times that SQLite has begun to copy the database for an open snapshot, since the node started."""
 
 
 class RowReader(Protocol):

@@ -92,7 +92,7 @@ class Command(click.Command):
             os.environ[logs.LEVEL_VARIABLE] = level
         if as_json:
             os.environ[logs.JSON_VARIABLE] = "1"
-        process = _PROCESSES.get(self.name or "")
+        process = "follower" if self.name == "backup" and ctx.params["follow"] else _PROCESSES.get(self.name or "")
         name = ctx.params.get("node_id") if process == "node" else process
         is_kept = process is not None and process != "supervisor"
         is_server = process is not None and not ctx.params.get("detach")

@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
@@ -17,6 +17,7 @@ from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.admin.output import as_json as to_json
 from kvnode.tools.admin.output import echo, notice
 from kvnode.tools.cli.base import command
+from kvnode.tools.cli.follow import check_options, follow_options, run_follower
 from kvnode.tools.cli.import_ import import_
 from kvnode.tools.cli.options import (
     ClusterOptions,
@@ -112,10 +113,12 @@ def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, 
     help="If no snapshot is possible, fail (the default), or read the keys one after the other. Such a backup may"
     " contain part of a transaction, and is for emergencies.",
 )
+@follow_options
 @json_option
 def backup(
-    file: Path, cluster: ClusterOptions, pace: int, wait_s: int | None, require_snapshot: bool, as_json: bool
-) -> None:
+    file: Path, cluster: ClusterOptions, pace: int, wait_s: int | None, require_snapshot: bool, as_json: bool,
+    follow: bool, **following: Any,
+) -> None:  # fmt: skip
     """Write all keys of all stores to FILE, compressed and checksummed, while the cluster keeps serving.
 
     The backup is a snapshot: it holds the data of one instant, which it reports, and each transaction entirely or not
@@ -129,11 +132,22 @@ def backup(
 
     The command requires a quorum, and a user with the permission "admin" or, for a snapshot only, "backup". The nodes
     export the time of the last complete backup as a metric.
+
+    With --follow, FILE is a continuous backup, from which `kvnode restore --at` restores a chosen moment. The command
+    takes a snapshot every ten seconds, and stores what differs from the previous one as a "point". It runs until it is
+    stopped, waits out outages and membership changes, and continues an existing FILE. It refuses any other file, and
+    exits with code 2 if the addresses lead to another cluster. No other command replaces such a file.
+
+    Run --follow on another machine near the nodes, because each snapshot pauses their writes for one round trip. If
+    that takes over 25 ms, or if SQLite nodes keep copying their databases, it warns and takes fewer points.
     """
     from kvnode.tools.bulk.backup.backup import take
 
+    check_options(follow=follow)
     is_adaptive = click.get_current_context().get_parameter_source("pace") is click.core.ParameterSource.DEFAULT
     fixed_pace = None if is_adaptive else pace / 100
+    if follow:
+        run_follower(file, cluster, fixed_pace, **following)
     if wait_s is None:
         wait_s = _SNAPSHOT_WAIT_S if require_snapshot else 0
     summary = cluster.run(partial(take, path=file, pace=fixed_pace, require_snapshot=require_snapshot, wait_s=wait_s))

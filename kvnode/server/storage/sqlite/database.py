@@ -86,6 +86,7 @@ class SqliteDatabase:
         self._frozen: weakref.WeakSet[State] = weakref.WeakSet()
         self._copies: tuple[Copy, ...] = ()
         self._copy_numbers = itertools.count(1)
+        self._copies_begun = 0
         self._background: threading.Thread | None = None
         self._pinned_bytes = 0
         """The size of the journal when an old reader last kept it from being emptied, or 0."""
@@ -347,6 +348,7 @@ class SqliteDatabase:
             compaction_bytes=self._journal_bytes_max,
             steps=1 + self._size_bytes // _STEP_BYTES,
             is_journal_full=journal_bytes > JOURNAL_BYTES_MAX,
+            snapshot_copies=self._copies_begun,
         )
         return DiskUse(footprint, self._needs_bytes(log_bytes), 0 if self._pinned_bytes else journal_bytes)
 
@@ -473,6 +475,7 @@ class SqliteDatabase:
                 file = self._path / files.COPY.format(next(self._copy_numbers))
                 running = [copy for copy in self._copies if copy.thread.is_alive()]
                 self._copies = *running, Copy(state, file, self._must_abandon_copy)
+                self._copies_begun += 1
 
     def _uncopied_bytes(self) -> int:
         return sum(copy.remaining_bytes for copy in self._copies)

@@ -31,7 +31,9 @@ def store(db: sqlite3.Connection, records: Sequence[bytes]) -> list[int]:
         for at, slot in zip(places, [*free, *new], strict=True):
             ids[at] = slot
             rows.append((records[at].ljust(size, b"\0"), slot))
-        db.executemany("UPDATE slots SET record = ? WHERE id = ?", rows[: len(free)])
+        reuse = "UPDATE slots SET record = ?1 WHERE id = ?2 AND record = zeroblob(length(?1))"
+        if free and db.executemany(reuse, rows[: len(free)]).rowcount != len(free):
+            raise sqlite3.DatabaseError("a slot is both free and in use")
         db.executemany("INSERT INTO slots (record, id) VALUES (?, ?)", rows[len(free) :])
     return ids
 

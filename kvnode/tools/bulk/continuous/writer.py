@@ -13,6 +13,7 @@ from __future__ import annotations
 import fcntl
 import os
 import sqlite3
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
@@ -115,6 +116,17 @@ class Writer:
         self.newest = self.reader.newest()
         self._db = db
         self._inode = path.stat()
+
+    def check(self) -> None:
+        """Raise `Damaged` unless the newest point is whole. New points would otherwise inherit its damaged values."""
+        query = """
+            SELECT 1 FROM live WHERE first > :point UNION ALL SELECT 1 FROM past WHERE ended > :point LIMIT 1
+        """
+        with _writing(self.path):
+            if self._db.execute(query, {"point": self.newest.number if self.newest else 0}).fetchall():
+                raise Damaged(self.path, "some values belong to a point that is missing")
+        if self.newest is not None:
+            deque(self.reader.records(self.newest), maxlen=0)
 
     def recall(self, name: str, kind: type[T]) -> T | None:
         """Return what `remember` has stored under `name`, or None."""

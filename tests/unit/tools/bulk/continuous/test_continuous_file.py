@@ -9,6 +9,7 @@ import sqlite3
 from contextlib import closing, suppress
 
 import pytest
+from support.continuous_files import INTERVAL_MS, SCOPE, START_MS, add_point, history, page, values_at
 
 from kvclient import ConfigError, InvalidRequest
 from kvnode.tools.bulk.backup import archive
@@ -18,7 +19,6 @@ from kvnode.tools.bulk.continuous.layout import Damaged
 from kvnode.tools.bulk.continuous.point import Scope, gaps
 from kvnode.tools.bulk.continuous.verification import verify
 from kvnode.util import destination
-from tests.support.continuous_files import INTERVAL_MS, SCOPE, START_MS, add_point, history, page, values_at
 
 STATES = [{"a": 1, "b": 1}, {"a": 2, "b": 1}, {"b": 1, "c": b"\0"}, {"a": 2, "b": 1}]
 DAY_MS = 86_400_000

@@ -1,0 +1,219 @@
+"""`kvnode backup --follow`: take a snapshot at each interval, and store it as a point (R116).
+
+A failed attempt writes nothing. The follower says why and tries again, for as long as it runs, if the nodes are down,
+the ring is changing or the disk is full. It stops only for what an operator must correct: another cluster, a damaged
+file, or a missing permission.
+
+The file is written on the event loop. A commit therefore never overlaps a snapshot's pause, which it would prolong.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack
+from math import inf
+from typing import NamedTuple, NoReturn
+
+import msgspec
+
+from kvclient import Kv, NotConnected
+from kvclient.internal import Partitions
+from kvnode.tools.admin import output
+from kvnode.tools.admin.advice import warn_if_unknown_store
+from kvnode.tools.bulk.backup import snapshot
+from kvnode.tools.bulk.backup.declare import current_settings
+from kvnode.tools.bulk.backup.snapshot import NoSnapshot
+from kvnode.tools.bulk.continuous.copies import CopyCounts
+from kvnode.tools.bulk.continuous.identity import Identity
+from kvnode.tools.bulk.continuous.point import Point, Scope
+from kvnode.tools.bulk.continuous.schedule import Cost, Schedule
+from kvnode.tools.bulk.continuous.source import Source
+from kvnode.tools.bulk.continuous.writer import CannotWrite, Draft, Writer
+
+KEEP_S = 7 * 86_400.0
+REMINDER_S = 60.0
+"""How often the follower repeats a warning whose cause remains."""
+_OPTIONS = "options"
+
+Connect = Callable[[Sequence[str]], AbstractAsyncContextManager[Kv]]
+"""Connects once to the user's addresses and the given ones, whatever the cluster's name. Raises NotConnected."""
+
+_log = logging.getLogger("kvnode.follower")
+
+
+class Options(msgspec.Struct, frozen=True):
+    """The options that the file remembers."""
+
+    keep_s: float = KEEP_S
+    stores: tuple[str, ...] = ()
+    """The stores to follow, in order. None at all means every store."""
+
+
+class Job(NamedTuple):
+    """What the user has asked for. None means what the file remembers."""
+
+    every_s: float
+    keep_s: float | None = None
+    stores: Sequence[str] | None = None
+    """As in `Options`."""
+    cluster: str = ""
+    """The name that the cluster must have, if it is known."""
+
+
+class _Warning:
+    """A lasting condition, which is logged when it begins and then once in `REMINDER_S`."""
+
+    def __init__(self) -> None:
+        self._logged_s = -inf
+
+    def say(self, text: str) -> None:
+        now_s = asyncio.get_running_loop().time()
+        if now_s - self._logged_s >= REMINDER_S:
+            self._logged_s = now_s
+            _log.warning("%s", text)
+
+    def end(self, text: str) -> None:
+        if self._logged_s > -inf:
+            self._logged_s = -inf
+            _log.info("%s", text)
+
+
+class Follower:
+    """Keeps one continuous backup up to date."""
+
+    def __init__(self, file: Writer, job: Job, source: Source) -> None:
+        """Raises `Damaged` if the file cannot be continued."""
+        file.check()
+        saved = file.recall(_OPTIONS, Options) or Options()
+        stores = saved.stores if job.stores is None else tuple(sorted(set(job.stores)))
+        self._options = Options(job.keep_s or saved.keep_s, stores)
+        self._file = file
+        self._every_s = job.every_s
+        self._source = source
+        self._identity = Identity(file, job.cluster)
+        self._schedule = Schedule(job.every_s)
+        self._copies = CopyCounts()
+        self._outage = _Warning()
+        self._slowness = _Warning()
+        self._erasure = _Warning()
+        self._has_stored = False
+
+    async def run(self, connect: Connect) -> NoReturn:
+        """Follow the cluster until cancelled. Raises AccessDenied, ConfigError (also OtherCluster) and `Damaged`."""
+        stores = ", ".join(map(repr, self._options.stores))
+        _log.info(
+            "following %s into %s: a point every %s, kept for %s", f"the stores {stores}" if stores else "all stores",
+            self._file.path, output.duration(self._every_s), output.duration(self._options.keep_s),
+        )  # fmt: skip
+        members: list[str] = []  # the user's addresses may all have left the ring
+        while True:
+            try:
+                async with connect(members) as kv:
+                    await self._follow(kv)
+                    members = list(map(str, Partitions(kv).table.addresses))
+            except NotConnected as error:
+                self._note_failure(error)
+                await asyncio.sleep(self._schedule.retry_s)
+
+    async def _follow(self, kv: Kv) -> None:
+        """Store points until no node is usable. Only a new client would see a cluster with another name."""
+        loop = asyncio.get_running_loop()
+        while True:
+            began_s = loop.time()
+            previous = self._file.newest
+            is_own_cluster = bool(self._identity.check(kv))
+            try:
+                await self._store_point(kv)
+                wait_s = self._schedule.interval_s
+            except (NoSnapshot, CannotWrite) as error:
+                self._note_failure(error)
+                wait_s = self._schedule.retry_s
+                if isinstance(error, CannotWrite):  # the cluster has borne a whole attempt, and will again
+                    wait_s = self._schedule.interval_s
+            if self._schedule.warning:
+                self._slowness.say(self._schedule.warning)
+            elif self._file.newest is not previous:
+                self._slowness.end(f"taking a point every {output.duration(self._every_s)} again")
+            if is_own_cluster:
+                await self._prune(until_s=began_s + wait_s)
+            await asyncio.sleep(began_s + wait_s - loop.time())
+            if not any(link.is_usable for link in Partitions(kv).connections.values()):
+                return
+
+    async def _store_point(self, kv: Kv) -> None:
+        loop = asyncio.get_running_loop()
+        pauses_s: list[float] = []
+        round_trip_s = _round_trip_s(kv)
+        opened_s = inf
+        with ExitStack() as drafts:
+            try:
+                async with snapshot.taken(kv, round_trip_s=round_trip_s, on_pause=pauses_s.append) as taken:
+                    opened_s = loop.time()
+                    node_ids = self._identity.check(kv)
+                    if not node_ids or taken.table.era != Partitions(kv).table.era:
+                        raise NoSnapshot("the nodes have changed meanwhile", is_refused=False)
+                    scope = Scope(taken.table.cluster, current_settings(kv), self._options.stores or None)
+
+                    def begin(*, is_whole: bool) -> Draft:
+                        drafts.close()
+                        return drafts.enter_context(self._file.drafting(scope, is_whole=is_whole))
+
+                    draft = await self._source.read(kv, taken, begin)
+            except (NoSnapshot, CannotWrite):
+                await self._note_cost(kv, sum(pauses_s), round_trip_s, opened_s)
+                raise
+            read_s = await self._note_cost(kv, sum(pauses_s), round_trip_s, opened_s)
+            previous = self._file.newest
+            self._identity.record(node_ids)
+            self._file.remember(_OPTIONS, self._options)
+            point = draft.commit(taken.time_ms, round(1000 * max(self._schedule.interval_s, read_s)))
+        self._source.note_stored(point)
+        await self._report(kv, previous, point, draft.changed)
+
+    async def _note_cost(self, kv: Kv, paused_s: float, round_trip_s: float, opened_s: float) -> float:
+        """Tell the schedule what an attempt has cost, and return how long its snapshot was open."""
+        open_s = max(0.0, asyncio.get_running_loop().time() - opened_s)
+        await asyncio.sleep(0)  # sends the requests that close the snapshot, before a commit blocks the loop
+        self._schedule.note(Cost(paused_s, round_trip_s, open_s, await self._copies.copiers(kv, open_s)))
+        return open_s
+
+    async def _report(self, kv: Kv, previous: Point | None, point: Point, changed: int) -> None:
+        text = f"stored the point at {point.describe()}: {output.counted(point.keys, 'key')}, {changed:,} changed"
+        _log.log(logging.DEBUG if self._has_stored else logging.INFO, "%s", text)
+        self._outage.end(f"points continue at {point.describe()}")
+        if previous is not None and point.time_ms < previous.time_ms:
+            _log.warning(
+                "the cluster's clock has gone back from %s to %s; check the nodes' clocks",
+                previous.describe(), point.describe(),
+            )  # fmt: skip
+        if not self._has_stored:
+            self._has_stored = True
+            for store in self._options.stores:
+                await warn_if_unknown_store(kv, store)
+
+    async def _prune(self, until_s: float) -> None:
+        """Erase what is no longer kept. Leave a large backlog, as after a shorter `--keep`, to later intervals."""
+        loop = asyncio.get_running_loop()
+        until_s = max(until_s, loop.time() + self._every_s / 2)  # or a follower that is always late would fall behind
+        try:
+            while self._file.prune(round(1000 * self._options.keep_s)):
+                await asyncio.sleep(0)
+                if loop.time() >= until_s:
+                    break
+            self._file.empty_log()
+            self._erasure.end("old points are being erased again")
+        except CannotWrite as error:
+            self._erasure.say(f"old points are not being erased: {error}")
+
+    def _note_failure(self, error: Exception) -> None:
+        newest = self._file.newest
+        since = f"since {newest.describe()}" if newest else "yet"
+        self._outage.say(f"no point {since}; waiting, and trying again ({error})")
+
+
+def _round_trip_s(kv: Kv) -> float:
+    """Return the round trip to the median node, which any quorum must wait for."""
+    times_s = sorted(link.clock.rtt_s for link in Partitions(kv).connections.values())
+    return times_s[len(times_s) // 2] if times_s else 0.0

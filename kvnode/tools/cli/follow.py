@@ -1,0 +1,113 @@
+"""The options of `kvnode backup --follow`, and its start. `kvnode.tools.bulk.continuous` does the work."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, NoReturn
+
+import click
+from click.core import ParameterSource
+
+from kvclient.internal import store_prefix
+from kvnode.tools.cli.options import ClusterOptions, Duration, specified
+
+if TYPE_CHECKING:
+    from kvclient import Connecting
+
+EVERY_S = 10.0
+_DAY_S = 86_400
+_KEEP_S_MAX = 36_500 * _DAY_S
+_NEEDING_FOLLOW = ("every_s", "keep_s", "stores", "all_stores")
+_NOT_WITH_FOLLOW = ("wait_s", "require_snapshot", "as_json")
+
+
+def _every(context: click.Context, option: click.Parameter, every_s: float) -> float:
+    if not 1 <= every_s <= _DAY_S:
+        raise click.BadParameter(f"the interval must be from 1s to 1d, not {every_s:g} seconds")
+    return every_s
+
+
+def _keep(context: click.Context, option: click.Parameter, text: str | None) -> float | None:
+    if text is None:
+        return None
+    keep_s = float(Duration().convert(text, option, context))
+    if not text.strip()[-1].isalpha():  # --keep 7 would erase all but the last seven seconds
+        raise click.BadParameter(f"{text!r:.80} has no unit; write a duration such as 7d or 12h")
+    if not 1 <= keep_s <= _KEEP_S_MAX:
+        raise click.BadParameter(f"the time must be from 1s to 36500d, not {text!r:.80}")
+    return keep_s
+
+
+def follow_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add --follow and its options to the command `backup`."""
+    options = (
+        click.option("--follow", is_flag=True, help="Keep FILE up to date as a continuous backup, until stopped."),
+        click.option(
+            "--every",
+            "every_s",
+            type=Duration(),
+            default=EVERY_S,
+            callback=_every,
+            help=f"With --follow, the time between points, from 1s. Default: {EVERY_S:.0f}s.",
+        ),
+        click.option(
+            "--keep",
+            "keep_s",
+            metavar="DURATION",
+            callback=_keep,
+            help="With --follow, how much time the points cover, such as 35d; older points are erased. Default: what"
+            " FILE remembers, at first 7d.",
+        ),
+        click.option(
+            "--store",
+            "stores",
+            metavar="NAME",
+            multiple=True,
+            help="With --follow, keep only this store; may be repeated. Default: what FILE remembers, at first all"
+            " stores.",
+        ),
+        click.option("--all", "all_stores", is_flag=True, help="With --follow, keep all stores again."),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def check_options(*, follow: bool) -> None:
+    """Raise UsageError if the command has an option that it would ignore, with or without --follow."""
+    context = click.get_current_context()
+    for option in context.command.params:
+        is_given = context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
+        name = "/".join([*option.opts, *option.secondary_opts])
+        if is_given and follow and option.name in _NOT_WITH_FOLLOW:
+            raise click.UsageError(f"{name} is for a single backup, and cannot be used with --follow")
+        if is_given and not follow and option.name in _NEEDING_FOLLOW:
+            raise click.UsageError(f"{name} requires --follow")
+
+
+def run_follower(
+    file: Path, cluster: ClusterOptions, pace: float | None,
+    *, every_s: float, keep_s: float | None, stores: Sequence[str], all_stores: bool,
+) -> NoReturn:  # fmt: skip
+    """Follow the cluster into `file`, until a signal or an error ends the command."""
+    import uvloop
+
+    import kvclient
+    from kvnode.tools.bulk.continuous import writer
+    from kvnode.tools.bulk.continuous.follower import Follower, Job
+    from kvnode.tools.bulk.continuous.source import WholeSnapshots
+
+    if stores and all_stores:
+        raise click.UsageError("use either --all or --store, not both")
+    for store in stores:
+        store_prefix(store)
+    target = cluster.target
+    given = {**target.options, **specified(timeout=cluster.timeout, connect_timeout=cluster.timeout)}
+
+    def connect(members: Sequence[str]) -> Connecting:
+        return kvclient.connect(list(dict.fromkeys([*target.address_texts, *members])), **given).once()
+
+    job = Job(every_s, keep_s, stores if stores or all_stores else None, target.cluster)
+    with writer.opened(file) as opened:
+        uvloop.run(Follower(opened, job, WholeSnapshots(pace)).run(connect))
