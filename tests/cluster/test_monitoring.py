@@ -158,6 +158,8 @@ TROUBLES = [
     ("KvnodeStoreNearBudget", "kvnode_store_budget_used_ratio.*counters", "0.95x70"),
     ("KvnodeHealingStuck", "kvnode_hints{", "5x70"),
     ("KvnodeBackupStale", "kvnode_last_backup", "-100000x70"),
+    ("KvnodeContinuousBackupStale", "kvnode_last_point", "3000x70"),
+    ("", "kvnode_last_point", "1+60x70"),
     ("KvnodeClockSkew", "kvnode_clock_offset_seconds", "-1x70"),
     ("KvnodeCertificateExpiring", "kvnode_certificate_expiry", "86400x70"),
 ]

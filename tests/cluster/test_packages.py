@@ -124,10 +124,11 @@ def test_only_a_root_owned_key_may_be_group_readable(
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
-def test_systemd_accepts_the_unit_file(tmp_path: Path) -> None:
-    unit = tmp_path / "kvnode@n1.service"
+@pytest.mark.parametrize("file", ["kvnode@.service", "kvnode-follower.service"])
+def test_systemd_accepts_the_unit_file(tmp_path: Path, file: str) -> None:
+    unit = tmp_path / file.replace("@", "@n1")
     (programs := tmp_path / "bin").symlink_to(sysconfig.get_path("scripts"))  # the clone's path may have a space
-    text = (DEPLOY / "kvnode@.service").read_text().replace("/opt/kvnode/bin", str(programs))
+    text = (DEPLOY / file).read_text().replace("/opt/kvnode/bin", str(programs))
     unit.write_text(text)
     unit.chmod(0o644)
     verified = run("systemd-analyze", "verify", unit)

@@ -17,6 +17,7 @@ from kvnode import config as configuration
 from kvnode.config.schema import table_fields, to_table
 from kvnode.config.security import Rule
 from kvnode.tools.admin.output import as_json
+from kvnode.tools.cli.app import cli
 from scripts.deploy.chart.files import check_change
 from scripts.generators import chart_schema, manifests
 from scripts.generators.manifests import CHART, DEPLOY, MANIFESTS
@@ -27,6 +28,7 @@ VOLUME = {"persistentVolumeClaim": {"claimName": "backups"}}
 ALERTS_OF_WEEKLY_BACKUPS = {
     "prometheus": {"rules": True},
     "backup": {"enabled": True, "volume": VOLUME, "schedule": "@weekly", "alertAfterHours": 170},
+    "continuousBackup": {"enabled": True, "volume": VOLUME},
 }
 
 
@@ -298,6 +300,7 @@ class TestWithHelm:
             ({"enabled": False}, "condition: kvnode.enabled"),
             ({"podLabels": {"app.kubernetes.io/name": "shop"}}, "remove it from podLabels"),
             ({"backup": {"enabled": True}}, "set backup.volume"),
+            ({"continuousBackup": {"enabled": True}}, "set continuousBackup.volume"),
             ({"restore": {"volume": VOLUME}}, "set both, or neither"),
         ],
     )
@@ -323,6 +326,21 @@ class TestWithHelm:
         assert missing["expr"] == 'max by (job) (kvnode_last_backup_timestamp_seconds{job="kv", namespace="shop"}) == 0'
         assert missing["for"] == "170h"
         assert missing["annotations"]["summary"] != stale["annotations"]["summary"]
+        assert rules["KvnodeContinuousBackupMissing"]["expr"] == missing["expr"].replace("last_backup", "last_point")
+
+    @pytest.mark.parametrize(("file", "path"), [("", "/continuous/kv.shop.db"), ("new.db", "/continuous/new.db")])
+    def test_one_follower_runs_as_the_backup_user(self, file, path):
+        values = {"continuousBackup": {"enabled": True, "volume": VOLUME, "keep": "2d", "file": file}}
+        spec = objects("follower.yaml", values)["Deployment"]["spec"]
+        pod = spec["template"]["spec"]
+        (container,) = pod["containers"]
+        _, command, *words = *container["command"], *container["args"]
+        given = cli.commands[command].make_context(command, words).params
+        assert (str(given["file"]), container["args"][1:]) == (path, ["--every=10s", "--keep=2d"])
+        assert (spec["replicas"], spec["strategy"]["type"]) == (1, "Recreate")
+        volumes = {each.pop("name"): each for each in pod["volumes"]}
+        assert (volumes["certs"]["secret"]["secretName"], volumes["continuous"]) == ("kv-backup", VOLUME)
+        assert volumes.keys() == {each["name"] for each in container["volumeMounts"]}
 
     @pytest.mark.extras
     def test_prometheus_accepts_the_restricted_alerts(self, tmp_path):

@@ -33,6 +33,7 @@ SNAPSHOTS_MAX: Final = 4
 PAGE_ROWS_MAX: Final = 1000
 _PAGE_BYTES: Final = 512 * 1024
 _LAST_BACKUP: Final = "last-backup"
+_LAST_POINT: Final = "last-point"
 _CLOSED: Final = "it has closed the snapshot; see its log"
 
 _log: Final = logging.getLogger("kvnode")
@@ -63,6 +64,8 @@ class Snapshots:
         self._leases: dict[Link, _Lease] = {}
         self.last_backup_ms = int.from_bytes(engine.load_meta(_LAST_BACKUP) or b"", "big")
         """When a client last reported a complete backup, or 0 (R153)."""
+        self.last_point_ms = int.from_bytes(engine.load_meta(_LAST_POINT) or b"", "big")
+        """The instant of the last point that a continuous backup has reported, or 0 (R153)."""
 
     @property
     def count(self) -> int:
@@ -138,6 +141,9 @@ class Snapshots:
         if message.keep == m.BACKUP_COMPLETE:  # this report needs no open snapshot
             self._note_backup(request)
             return
+        if message.keep == m.POINT_STORED:
+            self._note_point(request, message.snapshot)
+            return
         if (lease := self._renewed(request, message.snapshot)) is None:
             return
         was_paused = lease.pause is not None
@@ -151,6 +157,13 @@ class Snapshots:
         if self._engine.has_reserve:
             self._engine.put_meta(_LAST_BACKUP, self.last_backup_ms.to_bytes(8, "big"), sync=True, callback=None)
         request.reply(m.SnapshotReply(request.number, self.last_backup_ms, 0))
+
+    def _note_point(self, request: Request, time_ms: int) -> None:
+        # A time in the future would keep the alert silent after the follower has stopped.
+        self.last_point_ms = max(0, min(time_ms, self._clock.wall_ms()))
+        if self._engine.has_reserve:  # a power cut only makes the point seem older, so the write needs no sync
+            self._engine.put_meta(_LAST_POINT, self.last_point_ms.to_bytes(8, "big"), sync=False, callback=None)
+        request.reply(m.SnapshotReply(request.number, self.last_point_ms, 0))
 
     def _read(self, request: Request, message: m.ReadSnapshot) -> None:
         if (lease := self._renewed(request, message.snapshot)) is None:

@@ -123,6 +123,11 @@ _METRICS: Final = (
         "last_backup_ms",
         "Unix time at which the latest backup that this node knows of was complete; 0 if there was none.",
     ),
+    (
+        "kvnode_last_point_timestamp_seconds",
+        "last_point_ms",
+        "Unix time of the newest point of a continuous backup that this node knows of; 0 if there was none.",
+    ),
     ("kvnode_defects_total", "defects", "Requests that failed with an internal error (an unexpected exception)."),
     ("kvnode_uptime_seconds", "uptime_s", "Time since the node started, in seconds."),
     ("process_cpu_seconds_total", "cpu_s", "User and system CPU time of the node process, in seconds."),

@@ -700,6 +700,7 @@ class Node:
             "settings": {**self.store_file.stats(), **self.file.stats()},
             "watchers": self.reads.watches.count + self.prefix_watches.count,
             "last_backup_ms": self.snapshots.last_backup_ms,
+            "last_point_ms": self.snapshots.last_point_ms,
             "incarnation": self.identities.own.incarnation,
             "age": self.generation.durable,
             **self._hooks.stats(),

@@ -101,3 +101,11 @@ groups:
           summary: "The last complete backup is {{ $value | humanizeDuration }} old"
           description: Check the log of the job that runs `kvnode backup`, and run it again.
           runbook: docs/how-to/monitor.md#kvnodebackupstale
+      - alert: KvnodeContinuousBackupStale
+        expr: time() - (max by (job) (kvnode_last_point_timestamp_seconds) != 0) > 5 * 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest point of the continuous backup is {{ $value | humanizeDuration }} old"
+          description: Check the log of `kvnode backup --follow`, and start it again if it has stopped.
+          runbook: docs/how-to/monitor.md#kvnodecontinuousbackupstale

@@ -58,6 +58,16 @@ backup:  # a CronJob that keeps one file for each day of the week, from Mon.json
     requests: { cpu: 250m, memory: 256Mi }
     limits: { memory: 1Gi }
 
+continuousBackup:  # a Deployment, NAME-follower, that runs `kvnode backup --follow`
+  enabled: false
+  every: 10s  # the time between two points
+  keep: 7d
+  file: ""  # "": NAME.NAMESPACE.db. After a restore into new nodes, choose another name
+  volume: {}  # as for a backup, but not on a network file system such as NFS
+  resources:
+    requests: { cpu: 250m, memory: 256Mi }
+    limits: { memory: 1Gi }
+
 restore:  # builds the nodes of a new release from a backup, before their first start
   file: ""  # such as Mon.jsonl.gz; a path with a slash is relative to the top of the volume
   volume: {}  # as for a backup, but all nodes mount it at once

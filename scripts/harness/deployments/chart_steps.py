@@ -9,6 +9,7 @@ import json
 import re
 import time
 from contextlib import ExitStack
+from datetime import UTC, datetime
 from pathlib import Path
 
 import kvclient
@@ -38,6 +39,12 @@ from scripts.harness.deployments.release import (
 
 _ZONE = "topology.kubernetes.io/zone"
 _DNS_CACHE_S = 30
+_UNDO = """
+cat > /tmp/admin.pem
+export KVNODE_CERT=/tmp/admin.pem KVNODE_KEY=/tmp/admin.pem
+kvnode restore "$1" --at "$2" --store money --prefix undo/ --dry-run --jsonl > /tmp/undo.jsonl
+kvnode restore "$1" --store money --only /tmp/undo.jsonl
+"""
 _SCRAPE = """
 import ssl, sys, tempfile, urllib.request
 context = ssl.create_default_context(cafile="certs/ca.pem")
@@ -212,6 +219,34 @@ def reinstall(release: Release) -> None:
     _install_again(release)
 
 
+def follower(release: Release) -> None:
+    """Keep a continuous backup across a new pod of its follower, and undo bad writes from it."""
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "continuous"}, "spec": spec}
+    kubectl("create", "--filename=-", stdin=json.dumps(claim))
+    source = {"persistentVolumeClaim": {"claimName": "continuous"}}
+    release.values["continuousBackup"] = {"enabled": True, "every": "1s", "volume": source, "resources": SMALL}
+    release.upgrade()
+    deployment = f"deployment/{NAME}-follower"
+    release.kvnode("put", "undo/old", "good", "--store=money")
+    good_s = _await_point(release)
+
+    release.kvnode("put", "undo/old", "bad", "--store=money")
+    release.kvnode("put", "undo/new", "bad", "--store=money")
+    kubectl("rollout", "restart", deployment)
+    kubectl("rollout", "status", deployment, TIMEOUT)
+    _await_point(release)
+
+    credentials = "".join((release.certs / file).read_text() for file in ("admin.pem", "admin.key"))
+    at = datetime.fromtimestamp(good_s, UTC).isoformat()
+    file = f"/continuous/{NAME}.{release.namespace}.db"
+    kubectl("exec", "--stdin", deployment, "--", "sh", "-ec", _UNDO, "undo", file, at, stdin=credentials)
+    found = release.kvnode("export", "undo/", "--store=money").splitlines()
+    confirm("the bad writes are undone", list(map(json.loads, found)) == [{"key": "undo/old", "value": "good"}], found)
+    del release.values["continuousBackup"]
+    release.upgrade()
+
+
 def backup(release: Release, shared_class: str) -> None:
     """Back up, rehearse a restore beside the release, and restore the release itself after losing all volumes."""
     spec = {
@@ -224,7 +259,7 @@ def backup(release: Release, shared_class: str) -> None:
     release.values["backup"] = {"enabled": True, "volume": BACKUPS, "resources": SMALL}
     release.upgrade()
     file = _back_up(release)
-    confirm("the monitor's user sees the time of the backup", _last_backup_s(release) > 0)
+    confirm("the monitor's user sees the time of the backup", _scrape_max(release, "kvnode_last_backup") > 0)
     release.values["restore"] = {"file": file.name, "volume": BACKUPS}
 
     rehearsal = Release(release.namespace, release.values["image"], "rehearsal")
@@ -353,9 +388,16 @@ def _back_up(release: Release) -> Path:
     return Path(re.findall(r"/backups/\S+\.gz", kubectl("logs", f"job/{job}"))[-1])
 
 
-def _last_backup_s(release: Release) -> float:
-    """Scrape the nodes as the ServiceMonitor does, and return the time of the last backup."""
+def _await_point(release: Release) -> float:
+    """Wait until the monitor's user sees a point that is newer than this call, and return its Unix time."""
+    now_s = float(inside(f"{NAME}-0", "date", "+%s")) + 1
+    expect("the follower stores a point", lambda: _scrape_max(release, "kvnode_last_point") > now_s)
+    return _scrape_max(release, "kvnode_last_point")
+
+
+def _scrape_max(release: Release, metric: str) -> float:
+    """Scrape the nodes as the ServiceMonitor does, and return the greatest value of a metric."""
     credentials = "".join((release.certs / file).read_text() for file in ("monitor.pem", "monitor.key"))
     hosts = (f"{pod}.{NAME}.{release.namespace}.svc" for pod in release.pods())
     pages = kubectl("exec", "--stdin", "application", "--", "python", "-c", _SCRAPE, *hosts, stdin=credentials)
-    return max(float(line.split()[-1]) for line in pages.splitlines() if line.startswith("kvnode_last_backup"))
+    return max(float(line.split()[-1]) for line in pages.splitlines() if line.startswith(metric))

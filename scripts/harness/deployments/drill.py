@@ -59,6 +59,7 @@ STEPS = {
     "zone": Step(chart_steps.zone, arguments=("the hook power-off", "the hook power-on")),
     "drain": Step(chart_steps.drain, arguments=("the hook drain",)),
     "reinstall": Step(chart_steps.reinstall),
+    "follower": Step(chart_steps.follower),
     "backup": Step(chart_steps.backup, arguments=("--shared-class",)),
     "upgrade": Step(chart_steps.upgrade, "namespace", ("--image", "--old-image")),
     "manifests": Step(manifest_steps.manifests, "namespace", ("--image",)),

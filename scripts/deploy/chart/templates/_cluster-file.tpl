@@ -82,6 +82,11 @@ may = [
 {{- if and .Values.backup.enabled (not .Values.backup.volume) }}
 {{- fail "backups have no destination; set backup.volume, for example to {persistentVolumeClaim: {claimName: kvnode-backups}}" }}
 {{- end }}
+{{- with .Values.continuousBackup }}
+{{- if and .enabled (not .volume) }}
+{{- fail "the continuous backup has no destination; set continuousBackup.volume, for example to {persistentVolumeClaim: {claimName: kvnode-continuous}}" }}
+{{- end }}
+{{- end }}
 {{- if ne (empty .Values.restore.file) (empty .Values.restore.volume) }}
 {{- fail "only one of restore.file and restore.volume is set; set both, or neither" }}
 {{- end }}

@@ -46,6 +46,12 @@ spec:
 {{- $_ := set $group "rules" (append $group.rules $missing) }}
 {{- end }}
 {{- end }}
+{{- if and (eq .alert "KvnodeContinuousBackupStale") ($.Values.continuousBackup | default dict).enabled }}
+{{- $missing := dict "alert" "KvnodeContinuousBackupMissing" "for" "1h" "labels" .labels }}
+{{- $_ := set $missing "expr" (printf "max by (job) (kvnode_last_point_timestamp_seconds{%s}) == 0" $own) }}
+{{- $_ := set $missing "annotations" (merge (dict "summary" "The continuous backup has never stored a point") .annotations) }}
+{{- $_ := set $group "rules" (append $group.rules $missing) }}
+{{- end }}
 {{- $_ := set . "expr" $expr }}
 {{- end }}
 {{- end }}
