@@ -30,6 +30,8 @@ from scripts.harness.simulator.mutants import backups
 
 JOB = importer.ImportJob("backup", "default", True, 5.0, "strong", 4, False, None, again=False)
 KEYS = [f"order/{number:02}" for number in range(12)]
+NEWER = ["a", "order/05a", "z"]
+"""Keys that sort before, among and after those of the backup."""
 
 
 def without_repair(nodes=3, kind="value", spares=0):
@@ -55,19 +57,19 @@ class Shop:
         await asyncio.sleep(1)
         return self
 
-    async def preview(self, window=None):
+    async def preview(self, window=None, **options):
         self.found = []
         async with kvclient.connect(self.world.addresses) as kv:
             with sorted_part(self.file, "orders", "") as saved:
                 self.report = await preview(
-                    kv, Target((), ()), JOB, saved, self.summary, Part("orders"), self.found.append, window
+                    kv, Target((), ()), JOB, saved, self.summary, Part("orders"), self.found.append, window, **options
                 )
         return {each.key: differences.as_json(each) for each in self.found}
 
-    async def restore(self, lines, encoding="utf-8"):
+    async def restore(self, lines, encoding="utf-8", **options):
         async with kvclient.connect(self.world.addresses) as kv:
             with sorted_part(self.file, "orders", "") as saved:
-                differences.select("undo", io.BytesIO("\n".join(lines).encode(encoding)), saved, "orders")
+                differences.select("undo", io.BytesIO("\n".join(lines).encode(encoding)), saved, "orders", **options)
                 return await restore_selected(kv, Target((), ()), JOB, saved, self.summary, Part("orders"))
 
     async def values(self):
@@ -130,11 +132,33 @@ async def a_write_just_after_the_last_read_survives(world):
     assert (report.counts, report.exit_code) == ({"changed": 2}, 3)
 
 
+@inside(without_repair)
+async def a_newer_key_is_deleted_only_if_it_is_unchanged(world):
+    # A bad deploy creates three keys. A client writes one after the preview, and one just after the restore's read.
+    shop, get = await Shop().open(world), AllReplicas.get
+    await shop.orders.put_many(dict.fromkeys(NEWER, 0))
+    lines = await shop.preview(lists_newer=True)
+    await shop.orders.put(NEWER[0], "paid")
+
+    async def overtaken(replicas, key):
+        item = await get(replicas, key)
+        if key == NEWER[1]:
+            await shop.orders.put(key, "paid")
+        return item
+
+    with patch.object(AllReplicas, "get", overtaken):
+        report = await shop.restore(lines.values(), deletes_under="")
+    found = [item and item.value for item in (await shop.orders.get_many(NEWER)).values()]
+    claim(found == ["paid", "paid", None], "a newer write is deleted")
+    assert (report.counts, report.exit_code) == ({"changed": 2, "deleted": 1}, 3)
+
+
 test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(
     [
         Case("R203", a_bad_write_on_one_replica_is_found_and_undone, backups.preview_trusts_one_listing),
         Case("R204", a_newer_write_on_an_isolated_replica_survives, backups.selection_reads_one_quorum),
         Case("R204", a_write_just_after_the_last_read_survives, backups.selection_writes_unconditionally),
+        Case("R204", a_newer_key_is_deleted_only_if_it_is_unchanged, backups.selection_deletes_unconditionally),
     ]
 )
 
@@ -299,3 +323,55 @@ def test_a_strong_write_of_a_crdt_has_its_own_time_although_its_ballot_is_older(
         assert list(await shop.preview(Window(shop.summary.snapshot_at + timedelta(seconds=3)))) == KEYS[:1]
 
     scenario()
+
+
+@inside(without_repair)
+async def test_the_keys_that_the_backup_lacks_are_counted_and_are_listed_only_on_request(world):
+    shop = await Shop().open(world)
+    await shop.orders.put_many(dict.fromkeys([*NEWER, KEYS[7], "gone"], 0))
+    await shop.orders.delete("gone")
+    assert list(await shop.preview()) == [KEYS[7]]
+    assert "; 3 live keys that the backup lacks;" in shop.report.describe()
+    lines = await shop.preview(lists_newer=True)
+    assert list(lines) == sorted([*NEWER, KEYS[7]])
+    assert [json.loads(lines["a"])[side] for side in ("backup", "live")] == [None, {"value": 0, "expires_at": None}]
+    assert await shop.preview(Window(until=shop.summary.snapshot_at), lists_newer=True) == {}
+    for deletes_under in (None, "order/"):
+        with pytest.raises(kvclient.InvalidRequest, match=r"line 1: .*'a'.*nothing was written"):
+            await shop.restore(lines.values(), deletes_under=deletes_under)
+    assert (await shop.restore(lines.values(), deletes_under="")).counts == {"deleted": 3, "replaced": 1}
+    assert (await shop.restore(lines.values(), deletes_under="")).counts == {"equal": 4}
+
+
+@inside(without_repair)
+async def test_locks_and_their_counter_are_neither_listed_nor_deleted(world):
+    shop = await Shop().open(world)
+    async with shop.orders.lock("locks/a", ttl=600):
+        assert (await shop.preview(lists_newer=True), shop.report.counts["newer"]) == ({}, 0)
+        items = await shop.orders.get_many(["locks/a", "lock-tokens"])
+        lines = [differences.as_json(differences.Difference("orders", key, b"", items[key])) for key in items]
+        assert (await shop.restore(lines, deletes_under="")).counts == {"locks": 2}
+
+
+@pytest.mark.parametrize(("kind", "value"), [("counter", 7), ("set", ["a"]), ("siblings", 1)])
+def test_a_newer_crdt_is_deleted(kind, value):
+    @inside(lambda: without_repair(kind=kind))
+    async def scenario(world):
+        shop = await Shop().open(world, value)
+        await shop.orders.put("z", value)
+        lines = await shop.preview(lists_newer=True)
+        assert (await shop.restore(lines.values(), deletes_under="")).counts == {"deleted": 1}
+        assert await shop.orders.get("z") is None
+
+    scenario()
+
+
+@inside(without_repair)
+async def test_a_preview_admits_that_failed_listings_may_hide_newer_keys(world):
+    shop = await Shop().open(world)
+    await shop.orders.put("z", 0)
+    with patch.object(ScanReader, "next_rows", side_effect=kvclient.Overloaded("too many scans")):
+        await shop.preview()
+        assert (shop.report.exit_code, "at least 0 live keys" in shop.report.describe()) == (0, True)
+        await shop.preview(lists_newer=True)
+    assert shop.report.exit_code == 4

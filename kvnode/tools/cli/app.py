@@ -42,6 +42,7 @@ from kvnode.tools.cli.salvage import salvage
 from kvnode.tools.cli.status import status
 from kvnode.tools.cli.transact import transact
 from kvnode.tools.cli.usage import usage
+from kvnode.tools.cli.versions import versions
 from kvnode.util import files, logs
 
 if TYPE_CHECKING:
@@ -76,7 +77,7 @@ SECTIONS = {
         "lock",
         "explain",
     ),
-    "Stores": ("stores", "export", "import", "backup", "restore", "salvage"),
+    "Stores": ("stores", "export", "import", "backup", "restore", "versions", "salvage"),
     "Security": ("certs", "token", "reload"),
     "Fault injection": ("kill", "pause", "resume", "restart", "partition", "slow", "heal", "chaos"),
     "Learning": ("lab", "help"),
@@ -158,7 +159,7 @@ def cli() -> None:
 for _commands in (reads, writes, bulk, ring, apply, faults, gateway, security):
     for _command in _commands.COMMANDS:
         cli.add_command(_command)
-for _command in (transact, lock, status, usage, hot, init, repair, compact, salvage, lab, chaos):
+for _command in (transact, lock, status, usage, hot, init, repair, compact, versions, salvage, lab, chaos):
     cli.add_command(_command)
 
 

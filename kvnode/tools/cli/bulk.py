@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
@@ -32,13 +33,44 @@ from kvnode.util import destination
 if TYPE_CHECKING:
     from kvclient import Kv
     from kvnode.tools.bulk.backup.archive import Summary
-    from kvnode.tools.bulk.importing.importer import ImportJob
-    from kvnode.tools.bulk.restore.preview import Window
-    from kvnode.tools.bulk.restore.restore_part import Part, PartReport
+    from kvnode.tools.bulk.continuous.choice import At
 
 _OUTPUT = click.Path(path_type=Path, dir_okay=False, readable=False)
 _SNAPSHOT_WAIT_S = 60
 _SNAPSHOT_WAIT_S_MAX = 86_400
+
+
+def _time(context: click.Context, option: click.Parameter, text: str | None) -> datetime | None:
+    """Parse a time with a UTC offset, or a duration before now."""
+    from kvnode.tools.bulk.jsonl import parse_time
+
+    if text is None:
+        return None
+    with suppress(ValueError, OverflowError):
+        if (ago_s := parse_seconds(text)) is not None:
+            return datetime.now(UTC) - timedelta(seconds=ago_s)
+        return parse_time(text)
+    raise click.BadParameter(
+        f"{text!r:.80} is neither a time with its zone, such as 2030-12-31T14:05Z or 2030-12-31T15:05+01:00, nor a"
+        " duration before now, such as 90m"
+    )
+
+
+def _at(context: click.Context, option: click.Parameter, text: str | None) -> At | None:
+    if text is None or (time := _time(context, option, text)) is None:
+        return None
+    from kvnode.tools.bulk.continuous.choice import At
+
+    return At(text, time)
+
+
+_at_option = click.option(
+    "--at",
+    metavar="TIME",
+    callback=_at,
+    help="Use the last point of the continuous backup at or before this time, such as 2030-12-31T14:05Z, or 20m for 20"
+    " minutes ago. Default: the newest point.",
+)
 
 
 @command(short_help="Export keys as JSON Lines.")
@@ -114,10 +146,18 @@ def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, 
     " contain part of a transaction, and is for emergencies.",
 )
 @follow_options
+@click.option(
+    "--from",
+    "source",
+    metavar="CONTINUOUS",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Write one point of this continuous backup to FILE; no cluster is needed.",
+)
+@_at_option
 @json_option
 def backup(
     file: Path, cluster: ClusterOptions, pace: int, wait_s: int | None, require_snapshot: bool, as_json: bool,
-    follow: bool, **following: Any,
+    follow: bool, source: Path | None, at: At | None, **following: Any,
 ) -> None:  # fmt: skip
     """Write all keys of all stores to FILE, compressed and checksummed, while the cluster keeps serving.
 
@@ -140,34 +180,33 @@ def backup(
 
     Run --follow on another machine near the nodes, because each snapshot pauses their writes for one round trip. If
     that takes over 25 ms, or if SQLite nodes keep copying their databases, it warns and takes fewer points.
+
+    With --from, FILE gets an ordinary backup of the point that --at selects, as `kvnode node --restore` needs it. That
+    does not count as a backup in the nodes' metric.
     """
     from kvnode.tools.bulk.backup.backup import take
 
-    check_options(follow=follow)
+    check_options(follow=follow, has_source=source is not None)
     is_adaptive = click.get_current_context().get_parameter_source("pace") is click.core.ParameterSource.DEFAULT
     fixed_pace = None if is_adaptive else pace / 100
     if follow:
         run_follower(file, cluster, fixed_pace, **following)
     if wait_s is None:
         wait_s = _SNAPSHOT_WAIT_S if require_snapshot else 0
-    summary = cluster.run(partial(take, path=file, pace=fixed_pace, require_snapshot=require_snapshot, wait_s=wait_s))
+    work = partial(take, path=file, pace=fixed_pace, require_snapshot=require_snapshot, wait_s=wait_s)
+    summary = cluster.run(work) if source is None else _write_point(source, at, file)
     echo(to_json(summary.stats()) if as_json else f"{file}: {summary.describe()}", err=destination.is_stdout(file))
 
 
-def _time(context: click.Context, option: click.Parameter, text: str | None) -> datetime | None:
-    """Parse a time with a UTC offset, or a duration before now."""
-    from kvnode.tools.bulk.jsonl import parse_time
+def _write_point(source: Path, at: At | None, file: Path) -> Summary:
+    from kvnode.tools.bulk.backup import archive
+    from kvnode.tools.bulk.continuous import choice, reader
 
-    if text is None:
-        return None
-    with suppress(ValueError, OverflowError):
-        if (ago_s := parse_seconds(text)) is not None:
-            return datetime.now(UTC) - timedelta(seconds=ago_s)
-        return parse_time(text)
-    raise click.BadParameter(
-        f"{text!r:.80} is neither a time with its zone, such as 2030-12-31T14:05Z or 2030-12-31T15:05+01:00, nor a"
-        " duration before now, such as 90m"
-    )
+    with reader.opened(source) as opened:
+        point = choice.select(opened, at)
+        choice.check_stores(opened, point, None)
+        with archive.writing(file, "backup") as output:
+            return opened.write_backup(point, output)
 
 
 @command(short_help="Restore a backup, or one store or prefix of it.")
@@ -175,6 +214,7 @@ def _time(context: click.Context, option: click.Parameter, text: str | None) -> 
 @target_options
 @timeout_option
 @click.option("--check", is_flag=True, help="Only verify FILE and print a summary; no cluster is needed.")
+@_at_option
 @click.option("--store", "only", metavar="NAME", help="Restore only this store, into a cluster that may be in use.")
 @click.option("--prefix", help="With --store, restore only the keys that start with this text.")
 @click.option("--overwrite", is_flag=True, help="With --store, also replace the keys that exist.")
@@ -210,6 +250,7 @@ def restore(
     file: str,
     cluster: ClusterOptions,
     check: bool,
+    at: At | None,
     only: str | None,
     prefix: str | None,
     overwrite: bool,
@@ -236,16 +277,19 @@ def restore(
     even if you restore the same backup again.
 
     With --store, the cluster may be in use. Only the missing keys of that store are created, including those that were
-    deleted on purpose since the backup. No key is deleted, locks are skipped, and no fencing token is lowered.
+    deleted on purpose since the backup. Other keys stay, locks are skipped, and no fencing token is lowered.
 
     To undo bad writes and keep the good ones, save the output of --dry-run --jsonl, remove the lines of the keys to
     keep, and pass the file to --only. A key that has changed since is kept and reported, and the exit code is 3.
+
+    FILE may also be a continuous backup, even while `kvnode backup --follow` writes it. The point that --at selects is
+    first written to TMPDIR. With --at, --dry-run also lists the keys that were created since that point, and --only
+    deletes those whose lines you keep. A preview names its point, so --only needs no --at.
     """
-    from kvnode.tools.bulk.backup import archive
     from kvnode.tools.bulk.importing import importer
     from kvnode.tools.bulk.restore.preview import Window
-    from kvnode.tools.bulk.restore.restore import run_restore
-    from kvnode.tools.bulk.restore.restore_part import Part, check_part, restore_part
+    from kvnode.tools.bulk.restore.restore_part import Part
+    from kvnode.tools.cli import restoring
 
     if only is None and ((prefix, into, selection) != (None, None, None) or overwrite or dry_run):
         raise click.UsageError("--prefix, --overwrite, --into, --only and --dry-run require --store NAME")
@@ -261,75 +305,17 @@ def restore(
         raise click.UsageError("--only needs a file other than the backup, and takes neither --dry-run nor --progress")
     if only is not None and check:
         raise click.UsageError("--check verifies the whole file; use --dry-run to see what --store would restore")
+    is_readable = file == importer.STDIN or os.access(file, os.R_OK)  # any other file has an error of its own
+    if at is not None and is_readable and not restoring.is_continuous(file):
+        raise click.UsageError(f"--at needs the file of `kvnode backup --follow`, and {file} is none; omit --at")
+    if check:
+        sys.exit(restoring.check(file, at, as_json=as_json))
     cluster.timeout = tried_s = cluster.timeout or importer.TIMEOUT_S
     job = importer.ImportJob(file, "default", True, tried_s, "strong", concurrency, False, progress, again=False)
-    with archive.verified(file, rereads=not check) as (opened, summary):
-        if check:
-            echo(to_json(summary.stats()) if as_json else f"{file} is valid: {summary.describe()}")
-            return
-        notice(f"{file}: {summary.describe()}")
-        if only is not None:
-            part = Part(only, prefix or "", overwrite, into)
-            window = Window(since, until) if since or until else None
-            check_part(summary, part)
-            if dry_run:
-                done = _preview(cluster, job, opened, summary, part, window, as_lines=as_lines, is_quiet=as_json)
-            elif selection is not None:
-                done = _restore_selected(cluster, job, opened, summary, part, selection)
-            else:
-                done = cluster.run(
-                    lambda kv: restore_part(kv, cluster.target, job, opened, summary, part), is_bulk=True
-                )
-            echo(to_json(done.stats()) if as_json else done.describe(predicts=not (window or as_lines)), err=as_lines)
-            sys.exit(done.exit_code)
-        report = cluster.run(lambda kv: run_restore(kv, cluster.target, job, opened, summary), is_bulk=True)
-    verdict = "; counts and digests match the backup" if report.is_complete else ""
-    echo(to_json(report.stats()) if as_json else report.describe() + verdict)
-    sys.exit(report.exit_code)
-
-
-def _preview(
-    cluster: ClusterOptions, job: ImportJob, file: IO[bytes], summary: Summary, part: Part, window: Window | None,
-    *, as_lines: bool, is_quiet: bool,
-) -> PartReport:  # fmt: skip
-    from kvnode.tools.bulk.restore import differences
-    from kvnode.tools.bulk.restore.preview import preview
-    from kvnode.tools.bulk.restore.sorted_part import sorted_part
-
-    table = differences.Table()
-
-    def show(difference: differences.Difference) -> None:
-        if as_lines:
-            echo(differences.as_json(difference))
-        elif not is_quiet:
-            table.add(difference)
-
-    is_complete = False
-    try:
-        with sorted_part(file, part.store, part.prefix) as saved:
-            done = cluster.run(
-                lambda kv: preview(kv, cluster.target, job, saved, summary, part, show, window), is_bulk=True
-            )
-        is_complete = done.run.is_complete
-    finally:
-        if as_lines and not is_complete:
-            echo(differences.INCOMPLETE_LINE)
-    table.flush()
-    return done
-
-
-def _restore_selected(
-    cluster: ClusterOptions, job: ImportJob, file: IO[bytes], summary: Summary, part: Part, selection: str
-) -> PartReport:
-    from kvnode.tools.bulk.importing import importer
-    from kvnode.tools.bulk.restore import differences
-    from kvnode.tools.bulk.restore.restore_part import restore_selected
-    from kvnode.tools.bulk.restore.sorted_part import sorted_part
-
-    with sorted_part(file, part.store, part.prefix) as saved:
-        with importer.opened(selection) as lines:
-            differences.select(selection, lines, saved, part.destination)
-        return cluster.run(lambda kv: restore_selected(kv, cluster.target, job, saved, summary, part), is_bulk=True)
+    part = None if only is None else Part(only, prefix or "", overwrite, into)
+    window = Window(since, until) if since or until else None
+    request = restoring.Request(cluster, job, part, at, window, selection, dry_run, as_lines, as_json)
+    sys.exit(restoring.restore(request))
 
 
 def _is_given(option: str) -> bool:

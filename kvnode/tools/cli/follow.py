@@ -20,6 +20,7 @@ _DAY_S = 86_400
 _KEEP_S_MAX = 36_500 * _DAY_S
 _NEEDING_FOLLOW = ("every_s", "keep_s", "stores", "all_stores")
 _NOT_WITH_FOLLOW = ("wait_s", "require_snapshot", "as_json")
+_NOT_WITH_FROM = ("follow", "pace", "wait_s", "require_snapshot", *_NEEDING_FOLLOW)
 
 
 def _every(context: click.Context, option: click.Parameter, every_s: float) -> float:
@@ -74,12 +75,16 @@ def follow_options(command: Callable[..., None]) -> Callable[..., None]:
     return command
 
 
-def check_options(*, follow: bool) -> None:
-    """Raise UsageError if the command has an option that it would ignore, with or without --follow."""
+def check_options(*, follow: bool, has_source: bool) -> None:
+    """Raise UsageError if the command has an option that it would ignore, with or without --follow and --from."""
     context = click.get_current_context()
     for option in context.command.params:
         is_given = context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
         name = "/".join([*option.opts, *option.secondary_opts])
+        if is_given and has_source and option.name in _NOT_WITH_FROM:
+            raise click.UsageError(f"{name} cannot be used with --from, which reads a file and not the cluster")
+        if is_given and not has_source and option.name == "at":
+            raise click.UsageError("--at requires --from")
         if is_given and follow and option.name in _NOT_WITH_FOLLOW:
             raise click.UsageError(f"{name} is for a single backup, and cannot be used with --follow")
         if is_given and not follow and option.name in _NEEDING_FOLLOW:

@@ -185,13 +185,10 @@ timeout_option = click.option(
     callback=_checked_timeout,
     help="How long to keep trying. Default: the cluster's setting.",
 )
-store_options = _options(
-    target_options,
-    click.option(
-        "--store", default="default", show_default=True, help="The store to use; a URL can change the default."
-    ),
-    timeout_option,
+store_option = click.option(
+    "--store", default="default", show_default=True, help="The store to use; a URL can change the default."
 )
+store_options = _options(target_options, store_option, timeout_option)
 consistency_option = click.option(
     "--consistency",
     type=click.Choice(["eventual", "quorum", "strong"]),

@@ -44,6 +44,8 @@ class AllReplicas:
         """The partitions that each node lists. A node is removed when its listing fails."""
         self.missed: set[str] = set()
         """The names of the replicas that were left out of some comparison."""
+        self.failed: set[str] = set()
+        """The names of the nodes whose listing has failed. A key that only they have may be in none of the `ranges`."""
 
     async def get(self, key: str) -> Item | None:
         """Return the newest item that any reachable replica has. Raises KvError unless one of them has a quorum.
@@ -104,7 +106,23 @@ class AllReplicas:
                 yield await reader.next_rows()
         except KvError as error:
             del self._listed[node]
+            self.failed.add(node)
             _log.warning("continuing without the listing of store %r from %s: %s", self._store, node, error)
+
+    def has_listed_all(self, prefix: str) -> bool:
+        """Return whether the finished `ranges` had a scan quorum for every partition, in a ring that did not change.
+
+        Otherwise the listings may lack a key altogether.
+        """
+        table = self._table
+        if self._pool.table.ring != table.ring:
+            return False
+        for partition in table.prefix_partitions(self._store, prefix) or range(table.partitions):
+            owners = table.owner_names(partition, self._replicas)
+            unlisted = [node for node in owners if partition not in self._listed.get(node, ())]
+            if len(owners) - len(unlisted) < self._quorum:
+                return False
+        return True
 
     def agreed(self, listings: Listings, key: str) -> bytes | None:
         """Return the body that all replicas list for `key`, which is empty if it is absent, or None if it needs `get`.

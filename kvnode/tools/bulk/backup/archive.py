@@ -306,6 +306,11 @@ def check(file: IO[bytes], name: str, copy: IO[bytes] | None = None) -> Summary:
     head = file.read(len(GZIP_MAGIC))
     if head != GZIP_MAGIC:
         head += file.read(len(_UNPACKED_START) - len(head))
+    if head.startswith(b"SQLite"):
+        raise InvalidRequest(
+            f"{name} is an SQLite database, and no ordinary backup; if it is a continuous backup, name its file,"
+            " because that cannot be read from a pipe"
+        )
     if head not in (GZIP_MAGIC, _UNPACKED_START):
         remedy = "use `kvnode import` for the output of `kvnode export`" if head else "it is empty"
         raise InvalidRequest(f"{name} is not a backup; {remedy}")

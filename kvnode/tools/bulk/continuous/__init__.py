@@ -2,7 +2,7 @@
 
 `layout` is the file format, and `point` describes one point. `writer` adds and removes points. `reader` reads them,
 also while the follower writes. `verification` checks the whole file, and `comparison` checks one point against a
-snapshot.
+snapshot. `choice` selects the point for `--at`, `overview` describes the file, and `history` lists a key's changes.
 
 Start with `follower`, the command's loop. It reads each snapshot through a `source`, stays with one cluster by its
 `identity`, and backs off as its `schedule` says, for which `copies` asks the nodes.

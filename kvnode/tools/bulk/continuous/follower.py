@@ -170,6 +170,7 @@ class Follower:
             self._file.remember(_OPTIONS, self._options)
             point = draft.commit(taken.time_ms, round(1000 * max(self._schedule.interval_s, read_s)))
         self._source.note_stored(point)
+        snapshot.report_point(kv, point.time_ms)
         await self._report(kv, previous, point, draft.changed)
 
     async def _note_cost(self, kv: Kv, paused_s: float, round_trip_s: float, opened_s: float) -> float:

@@ -46,11 +46,6 @@ CREATE INDEX past_by_name ON past (name);
 CREATE TABLE slots (id INTEGER PRIMARY KEY, record BLOB NOT NULL);
 CREATE TABLE free_slots (size INTEGER NOT NULL, id INTEGER NOT NULL, PRIMARY KEY (size, id)) WITHOUT ROWID;
 """
-ROWS_AT_POINT = """(
-    SELECT name, hash, slot FROM live WHERE first <= :point
-    UNION ALL SELECT name, hash, slot FROM past WHERE ended > :point AND first <= :point
-)"""
-"""A subquery for the keys of the point with the number `:point`."""
 HASHES = 1 << 63
 """Hashes and their sums are taken modulo this number, because SQLite's integers are signed."""
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -57,7 +57,12 @@ class Point(NamedTuple):
 
     def describe(self) -> str:
         """Return the instant as text that `--at` accepts."""
-        return self.instant.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        return describe_instant(self.instant)
+
+
+def describe_instant(instant: datetime) -> str:
+    """Return a time in UTC as text that `--at` accepts."""
+    return instant.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def gaps(points: Iterable[Point]) -> list[tuple[Point, Point]]:

@@ -92,11 +92,19 @@ class Reader:
         return self._one("WHERE time_ms > ? ORDER BY time_ms, number", time_ms)
 
     def records(self, at: Point) -> Iterator[bytes]:
-        """Yield the encoded records of a point. They are known to be complete only once the iteration has ended."""
-        query = f"SELECT hash, record FROM {layout.ROWS_AT_POINT} JOIN slots ON id = slot"
+        """Yield the encoded records of a point. They are known to be complete only once the iteration has ended.
+
+        Their order stays the same while later points are added, because a restore resumes by the number of a line.
+        """
+        # Without the +, SQLite would read the whole history in the order of its index, instead of sorting the changes.
+        query = """
+            SELECT name, hash, record FROM live JOIN slots ON id = slot WHERE first <= :point UNION ALL
+            SELECT +name, hash, record FROM past JOIN slots ON id = slot WHERE ended > :point AND first <= :point
+            ORDER BY 1
+        """
         keys = digest = 0
         with layout.reading(self.path):
-            for expected, slot in self.db.execute(query, {"point": at.number}):
+            for _, expected, slot in self.db.execute(query, {"point": at.number}):
                 keys += 1
                 yield self._checked(slot, expected)
                 digest += expected
@@ -104,7 +112,7 @@ class Reader:
             raise Damaged(self.path, f"the keys of the point at {at.describe()} do not match its digest")
 
     def pages(self, at: Point, stores: Collection[str] | None = None) -> Iterator[Items]:
-        """Yield the items of a point in no order, of all stores or only of `stores`. See `records` for damage."""
+        """Yield the items of a point, of all stores or only of `stores`. See `records` for order and damage."""
         page: Items = {}
         size = 0
         with layout.reading(self.path):
@@ -161,6 +169,18 @@ class Reader:
                 if since is None or (last := self.numbered(ended - 1)) is None:
                     raise Damaged(self.path, "a value belongs to a point that is missing")
                 yield KeyVersion(item, self.numbered(first - 1), since, last, self.numbered(ended))
+
+    def last_value(self, store: str, key: str) -> Item | None:
+        """Return the newest undamaged value that the file has for a key, even if the key was deleted since."""
+        query = """
+            SELECT first, hash, record FROM past INDEXED BY past_by_name JOIN slots ON id = slot WHERE name = :name
+            UNION ALL SELECT first, hash, record FROM live JOIN slots ON id = slot WHERE name = :name ORDER BY 1 DESC
+        """
+        with layout.reading(self.path):
+            for _, expected, slot in self.db.execute(query, {"name": layout.name_of(store, key)}):
+                if layout.hash_of(encoded := layout.unpadded(slot)) == expected:
+                    return layout.decode(encoded).item()
+        return None
 
     def _checked(self, slot: object, expected: int) -> bytes:
         encoded = layout.unpadded(slot)

@@ -36,11 +36,19 @@ class Source:
     consistency: str
     nodes: dict[str, int]
     """Ids of the reachable nodes, by name. A wiped cluster has new ids and counts as a different destination."""
+    at: str = ""
+    """For a restore from a continuous backup, the text of --at. A time such as "20m" moves while the restore waits."""
+    point_ms: int = 0
+    """The instant of the point that `at` selected in the first run, or 0 if the input is no continuous backup."""
+
+    def is_same_cluster(self, nodes: dict[str, int]) -> bool:
+        """Return whether the node ids `nodes` are those of the destination."""
+        shared = self.nodes.keys() & nodes.keys()
+        return bool(shared) and all(self.nodes[name] == nodes[name] for name in shared)
 
     def is_same(self, other: Source) -> bool:
         """Return whether `other` describes the same file, store, consistency level and cluster."""
-        shared = self.nodes.keys() & other.nodes.keys()
-        same_cluster = bool(shared) and all(self.nodes[name] == other.nodes[name] for name in shared)
+        same_cluster = self.is_same_cluster(other.nodes)
         mine = (self.digest, self.lines, self.store, self.consistency)
         return same_cluster and mine == (other.digest, other.lines, other.store, other.consistency)
 
@@ -107,7 +115,10 @@ class Checkpoint:
         self._saved = self.done
         if self.path is None:
             return
-        fields = {"format": FORMAT, "source": asdict(self.source), "done": self.done, "bad": self.bad}
+        source = asdict(self.source)
+        if not self.source.point_ms:  # release 0.12 could not resume a checkpoint with these fields
+            del source["at"], source["point_ms"]
+        fields = {"format": FORMAT, "source": source, "done": self.done, "bad": self.bad}
         if self.has_expired_keys:
             fields["has_expired_keys"] = True
         data = json.dumps(fields).encode() + b"\n"

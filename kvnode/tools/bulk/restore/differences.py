@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC
 from typing import IO, Any, NamedTuple
 
@@ -22,7 +24,14 @@ _CELL_CHARACTERS = 60
 _VALUE_FIELDS = (*jsonl.CONTENTS, "siblings")
 _Side = dict[str, str]
 """The JSON text of a value and of its expiry time, by their fields in an export."""
-_FIELD_STARTS = {"store": ('"',), "key": ('"',), "etag": ('"', "n"), "backup": ("{",), jsonl.INCOMPLETE: ('"',)}
+_FIELD_STARTS = {
+    "store": ('"',),
+    "key": ('"',),
+    "etag": ('"', "n"),
+    "backup": ("{", "n"),
+    "point": ('"',),
+    jsonl.INCOMPLETE: ('"',),
+}
 """The fields that are read from a saved preview, and the characters with which their JSON text may start."""
 _FIELDS_MAX = 1000
 """An object with more members is no entry of a preview, whatever a filter has added."""
@@ -35,7 +44,7 @@ class Difference(NamedTuple):
     store: str
     key: str
     saved: bytes
-    """The backup's line."""
+    """The backup's line, or empty bytes if the key was created after the backup."""
     live: Item | None
 
 
@@ -45,9 +54,9 @@ def _side(exported: bytes) -> _Side:
 
 
 def _sides(difference: Difference) -> list[_Side]:
-    """Return the side of the backup, and that of the cluster unless the key is missing."""
+    """Return the side of the backup and that of the cluster, without the one that lacks the key."""
     store, _, saved, live = difference
-    return [_side(line) for line in (saved, *jsonl.dump_all(store, [] if live is None else [live]))]
+    return [_side(line) for line in (saved, *jsonl.dump_all(store, [] if live is None else [live])) if line]
 
 
 def _written(live: Item | None, timespec: str) -> str | None:
@@ -60,18 +69,20 @@ def _object(members: dict[str, str]) -> str:
     return "{" + ",".join(f'"{name}":{text}' for name, text in members.items()) + "}"
 
 
-def as_json(difference: Difference) -> str:
-    """Format a difference as one line of JSON, which `select` reads."""
-    store, key, _, live = difference
+def as_json(difference: Difference, point: str = "") -> str:
+    """Format a difference as one line of JSON, which `select` reads. `point` is the instant of a continuous backup."""
+    store, key, saved, live = difference
     sides = [_object(side) for side in _sides(difference)]
     members = {
         "store": jsonl.compact(store),
         "key": jsonl.compact(key),
-        "backup": sides[0],
-        "live": "null" if live is None else sides[1],
+        "backup": sides[0] if saved else "null",
+        "live": "null" if live is None else sides[-1],
         "written_at": jsonl.compact(_written(live, "auto")),
         "etag": jsonl.compact(None if live is None else live.etag),
     }
+    if point:
+        members["point"] = jsonl.compact(point)
     return output.JsonText(_object(members))
 
 
@@ -90,8 +101,9 @@ class Table:
         expiries = [json.loads(side.get("expires_at", "null")) or "never" for side in sides]
         if len(set(expiries)) > 1:
             cells = [f"{cell} (expires {expiry})" for cell, expiry in zip(cells, expiries, strict=True)]
-        live = "(missing)" if difference.live is None else cells[1]
-        self._rows.append((difference.key, cells[0], live, _written(difference.live, "milliseconds") or "-"))
+        saved = cells[0] if difference.saved else "(missing)"
+        live = "(missing)" if difference.live is None else cells[-1]
+        self._rows.append((difference.key, saved, live, _written(difference.live, "milliseconds") or "-"))
         if len(self._rows) == TABLE_ROWS_MAX:
             self.flush()
 
@@ -120,25 +132,61 @@ def _shortened(text: str, start: int) -> str:
     return ("..." if start else "") + text[start:end] + ("..." if end < len(text) else "")
 
 
-def select(name: str, file: IO[bytes], part: SortedPart, store: str) -> None:
-    """Select the keys of `part` that the saved preview `file` lists. Raises InvalidRequest if any line is invalid."""
-    try:
-        stream = JsonStream(streams.open_text(file).stream, 4 * jsonl.VALUE_BYTES_MAX)  # two values, perhaps escaped
-        for _ in stream.records():
-            number, fields = stream.line, _read_entry(stream)
-            try:
-                _select(number, fields, part, store)
-            except UnicodeDecodeError as error:
-                raise InvalidRequest(f"line {number}: not UTF-8; save the file as UTF-8") from error
-            except ValueError as error:
-                raise InvalidRequest(f"line {number}: {error}") from error
-    except InvalidRequest as error:
-        raise InvalidRequest(
-            f"{name}, {error}; nothing was written: save a preview of this backup and store with --dry-run --jsonl,"
-            " and only remove entries from it"
-        ) from error
+def point_of(name: str, file: IO[bytes]) -> int | None:
+    """Return the instant of the point that a saved preview names, in milliseconds, or None if it lists no keys.
+
+    Raises InvalidRequest unless every entry names the same point.
+    """
+    found: set[int] = set()
+    with _entries(name, file) as entries:
+        for entry in entries:
+            if "point" not in entry:
+                raise ValueError('it names no "point", so it is no preview of a continuous backup')
+            found.add(jsonl.parse_time_ms(entry["point"]))
+            if len(found) > 1:
+                raise ValueError("it names another point than the entries before it")
+    return min(found, default=None)
+
+
+def select(name: str, file: IO[bytes], part: SortedPart, store: str, *, deletes_under: str | None = None) -> None:
+    """Select the keys of `part` that the saved preview `file` lists. Raises InvalidRequest if any line is invalid.
+
+    An entry for a key that the backup lacks is valid only if the key starts with the prefix `deletes_under`.
+    """
+    with _entries(name, file) as entries:
+        for entry in entries:
+            _select(entry, part, store, deletes_under)
     if next(part.selected(), None) is None:
         output.notice(f"warning: {name} lists no keys")
+
+
+@contextmanager
+def _entries(name: str, file: IO[bytes]) -> Iterator[Iterator[dict[str, Any]]]:
+    """A context manager that yields the entries of a saved preview, each with the number of its "line".
+
+    A ValueError within the block becomes InvalidRequest, with the line of the current entry.
+    """
+    line = 0
+
+    def read() -> Iterator[dict[str, Any]]:
+        nonlocal line
+        stream = JsonStream(streams.open_text(file).stream, 4 * jsonl.VALUE_BYTES_MAX)  # two values, perhaps escaped
+        for _ in stream.records():
+            line = stream.line
+            fields = _read_entry(stream)
+            if jsonl.INCOMPLETE in fields:
+                raise ValueError("the preview failed or was interrupted, so it may lack keys")
+            yield {"line": line} | {field: _parsed(raw.decode()) for field, raw in fields.items()}
+
+    try:
+        yield read()
+    except ValueError as error:  # includes the InvalidRequest of the stream, which names its line itself
+        problem = "not UTF-8; save the file as UTF-8" if isinstance(error, UnicodeDecodeError) else error
+        where = "" if isinstance(error, InvalidRequest) else f"line {line}: "
+        raise InvalidRequest(
+            f"{name}, {where}{problem}; nothing was written: save a preview of this backup and store with --dry-run"
+            " --jsonl, and only remove entries from it"
+        ) from error
 
 
 def _read_entry(stream: JsonStream) -> dict[str, bytes]:
@@ -159,24 +207,26 @@ def _read_entry(stream: JsonStream) -> dict[str, bytes]:
     return fields
 
 
-def _select(number: int, fields: dict[str, bytes], part: SortedPart, store: str) -> None:
-    entry = {name: raw if name == "backup" else _parsed(raw.decode()) for name, raw in fields.items()}
+def _select(entry: dict[str, Any], part: SortedPart, store: str, deletes_under: str | None) -> None:
     match entry:
-        case {jsonl.INCOMPLETE: _}:
-            raise ValueError("the preview failed or was interrupted, so it may lack keys")
         case {"store": other} if other != store:
             raise ValueError(f"it is for store {other!r:.80}, not {store!r}")
-        case {"store": _, "key": str(key), "backup": bytes(backup), "etag": str() | None as etag}:
+        case {"store": _, "key": str(key), "backup": dict() | None as backup, "etag": str() | None as etag}:
             pass
         case _:
             raise ValueError('an entry needs the fields "store", "key", "backup" and "etag" of a preview')
-    if not (saved := part.line(key)):
+    if saved := part.line(key):
+        if backup is None or _normalized(backup) != _normalized(_parsed(_object(_side(saved)))):
+            raise ValueError(f"the backup has another value or expiry time for key {key!r:.80}")
+    elif backup is not None or etag is None:
         raise ValueError(f"the restored part of the backup has no key {key!r:.80}")
-    if _normalized(_parsed(backup.decode())) != _normalized(_parsed(_object(_side(saved)))):
-        raise ValueError(f"the backup has another value or expiry time for key {key!r:.80}")
+    elif deletes_under is None:
+        raise ValueError(f"it would delete key {key!r:.80}, which needs the continuous backup itself, and no --into")
+    elif not key.startswith(deletes_under):
+        raise ValueError(f"key {key!r:.80} does not start with --prefix")
     if etag is not None and parse_etag(etag) is None:
         raise ValueError("its ETag is malformed")
-    if not part.select(number, key, etag):
+    if not part.select(entry["line"], key, etag):
         raise ValueError(f"key {key!r:.80} is listed twice, with different ETags")
 
 

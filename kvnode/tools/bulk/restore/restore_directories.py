@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+import shlex
 import shutil
 import time
 from collections.abc import Sequence
@@ -35,6 +36,7 @@ from kvnode.tools.bulk.backup import archive, declare
 from kvnode.tools.bulk.backup.archive import Summary
 from kvnode.tools.bulk.restore.restored_state import RestoredState
 from kvnode.util import files
+from kvnode.util.continuous_mark import is_continuous_backup
 
 _STALL_S = 0.005
 """Pause before retrying a write that the database has rejected because its flushes or compactions are behind."""
@@ -60,6 +62,11 @@ def restore(config: Config, names: Sequence[str], backup: str) -> None:
         return
     if used:
         raise _has_other_data(used[0])
+    if is_continuous_backup(Path(backup)):  # each node would choose a point by itself, but all must have the same
+        raise InvalidRequest(
+            f"{backup} is a continuous backup, and --restore needs an ordinary one; write that with `kvnode backup"
+            f" point.jsonl.gz --from {shlex.quote(backup)} --at TIME`, or without --at for the newest point"
+        )
     systemd.notify(STATUS="restoring a backup", EXTEND_TIMEOUT_USEC=_BUILD_S_MAX * 1_000_000)
     with archive.verified(backup, rereads=True) as (file, summary):
         state = RestoredState(config, summary)

@@ -5,10 +5,10 @@ writes of clients, except for an eventual write that has not reached a quorum ye
 checkpoint file only saves time when a restore is resumed.
 
 A restore of the keys that the user has selected from a preview instead writes each on condition that it still has the
-version that the preview compared (R204).
+version that the preview compared (R204). On the same condition, it deletes a selected key that the backup lacks.
 
 The fencing tokens of locks must never decrease (R81). The restore therefore only increases the counter that issues
-them, and it neither restores nor replaces a lock.
+them, and it neither restores, replaces nor deletes a lock.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from xxhash import xxh3_64_hexdigest
 
 from kvclient import EtagMismatch, InvalidRequest, Item, Kv, Store
 from kvclient.internal import AllReplicas, BackdatedId, Partitions, item_expires_ms, store_prefix
-from kvclient.wire.lock_keys import TOKENS
+from kvclient.wire.lock_keys import TOKENS, is_queue_key
 from kvnode.tools.admin import output
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import exporter, jsonl
@@ -60,6 +60,11 @@ class Part(NamedTuple):
         """The name of the store in the cluster."""
         return self.store if self.into is None else self.into
 
+    @property
+    def tag(self) -> str:
+        """The part of the checkpoint's file name that differs between the parts of one backup."""
+        return f".{xxh3_64_hexdigest(self.as_json().encode())[:8]}"
+
     def as_json(self) -> str:
         """Return the text by which a checkpoint recognizes a restore of this part."""
         if self.into is None:  # the releases without `into` wrote three fields, and their checkpoints must still match
@@ -79,11 +84,14 @@ class PartReport(NamedTuple):
     """Number of keys that were "created", "kept" or "replaced", or skipped as "expired" or as "locks".
 
     A preview also counts the compared keys as "equal", as "different", or, if its window hides a difference, as
-    "outside" or "undated" (missing). A restore of selected keys counts those that it leaves as "equal" or "changed".
+    "outside" or "undated" (missing). A restore of selected keys counts those that it leaves as "equal" or "changed",
+    and those that it has "deleted". The live keys that the backup lacks are "newer", if they were counted.
     """
     run: Report
     is_dry_run: bool = False
     is_selection: bool = False
+    has_all_newer: bool = True
+    """False if the count of "newer" keys may be too low."""
 
     @property
     def exit_code(self) -> int:
@@ -96,7 +104,8 @@ class PartReport(NamedTuple):
         part = self.part
         names = ["created", "kept", "replaced", "expired", "locks"]
         names += ["equal", "different", "outside", "undated"] if self.is_dry_run else []
-        names += ["equal", "changed"] if self.is_selection else []
+        names += ["equal", "changed", "deleted"] if self.is_selection else []
+        names += ["newer"] if self.is_dry_run or "newer" in self.counts else []
         shared = ("before", "bad", "refused", "unknown", "seconds", "complete", "problems")
         asked = {"store": part.store, "into": part.destination, "prefix": part.prefix, "dry_run": self.is_dry_run}
         return {**asked, **{name: self.counts[name] for name in names}, **{name: run[name] for name in shared}}
@@ -115,6 +124,7 @@ class PartReport(NamedTuple):
         if self.is_dry_run:
             details.append(f"{output.counted(counts['different'], 'difference')} listed")
         others = (
+            (counts["deleted"], "key", "deleted"),
             (counts["equal"], "key", "already equal"),
             (counts["outside"], "difference", "outside the window"),
             (counts["undated"], "missing key", "not listed, because a delete has no time"),
@@ -125,6 +135,9 @@ class PartReport(NamedTuple):
             (run.bad + run.refused + run.unknown, "key", "failed"),
         )
         details += [f"{output.counted(count, noun)} {what}" for count, noun, what in others if count]
+        if counts["newer"] or not self.has_all_newer:
+            newer = f"{output.counted(counts['newer'], 'live key')} that the backup lacks"
+            details.append(newer if self.has_all_newer else f"at least {newer}")
         text += f": {'; '.join(details)}"
         if self.is_dry_run:
             text += "; dry run: nothing was written"
@@ -176,9 +189,9 @@ async def restore_part(
     lines = summary.lines  # of the whole file; `prepare` reduces the summary to one store
     summary, is_new = await prepare(kv, target, summary, part)
     is_added = name in Partitions(kv).table.added_stores
-    asked = part.as_json()
-    source = Source(summary.sha256, lines, asked, job.consistency, await importer.identities(target, job.timeout))
-    path = job.progress or restore.progress_path(job.file, source, f".{xxh3_64_hexdigest(asked.encode())[:8]}")
+    nodes = await importer.identities(target, job.timeout)
+    source = Source(summary.sha256, lines, part.as_json(), job.consistency, nodes, job.at, job.point_ms)
+    path = job.progress or restore.progress_path(job.file, source.digest, part.tag)
     with closing(_open_checkpoint(path, source)) as progress:
         progress.save_less_often(job.concurrency)
         entries = formats.backup_lines(archive.decompressed(file), importer.LINE_BYTES_MAX).entries
@@ -232,8 +245,17 @@ def reason_to_skip(line: Line, current: Item | None, now_ms: int) -> str:
     """Return "expired" or "locks" if a restore must leave the key alone, and otherwise an empty string."""
     if current is None and ttl_of(line, now_ms) == EXPIRED:
         return "expired"
-    is_lock = (line.expires_ms and _is_lock(line.value)) or (current and current.expires_at and _is_lock(current.text))
+    is_lock = (line.expires_ms and _is_lock(line.value)) or (current and _holds_lock(current))
     return "locks" if is_lock else ""
+
+
+def belongs_to_locks(item: Item) -> bool:
+    """Return whether a live key is a lock, or one of the keys that locks use internally. No restore deletes those."""
+    return item.key == TOKENS or is_queue_key(item.key) or _holds_lock(item)
+
+
+def _holds_lock(item: Item) -> bool:
+    return item.expires_at is not None and _is_lock(item.text)
 
 
 def counter_outcome(current: Item | None, saved: int) -> str:
@@ -377,7 +399,10 @@ class _SelectionRestorer(_PartRestorer):
 
     def __init__(self, job: ImportJob, kv: Kv, saved: SortedPart, part: Part, summary: Summary) -> None:
         selected = enumerate(saved.selected(), 1)
-        entries = (Entry(number, line, partial(jsonl.parse, raw)) for number, (line, raw) in selected)
+        entries = (
+            Entry(number, line, partial(jsonl.parse, raw) if raw else partial(Line, key, b"", part.store))
+            for number, (line, key, raw) in selected
+        )
         super().__init__(
             job,
             kv,
@@ -391,6 +416,30 @@ class _SelectionRestorer(_PartRestorer):
 
     def _read(self, store: Store, key: str, left_s: float) -> Awaitable[Item | None]:
         return self.replicas.get(key)
+
+    async def _write(self, line: Line) -> None:
+        if self._saved.has(line.key):
+            await super()._write(line)
+        else:
+            outcome = await self._delete(self._store(self._part.destination), line.key)
+            self.counts[outcome] += 1
+
+    async def _delete(self, store: Store, key: str) -> str:
+        """Delete a key that the backup lacks. Return what happened: "deleted", "equal", "changed" or "locks"."""
+        current = await self._retried(partial(self._read, store, key))
+        if current is None:
+            return "equal"
+        if belongs_to_locks(current):
+            return "locks"
+        if (etag := self._saved.etag(key)) == current.etag:
+            operation_id = self._kv.new_operation_id(timeout=self._job.timeout)
+            with suppress(EtagMismatch):
+                await self._retried(
+                    lambda left_s: store.delete(key, etag=etag, operation_id=operation_id, timeout=left_s)
+                )
+                return "deleted"
+        output.notice(f"key {key!r} has changed since the preview, and is not deleted")
+        return "changed"
 
     async def _restore(self, store: Store, line: Line, current: Item | None) -> str:
         if current is not None and self._has_expired(line):  # the key was renewed after the backup

@@ -43,6 +43,10 @@ class SortedPart:
         found = self._execute("SELECT line FROM lines WHERE key = ?", (key,)).fetchone()
         return cast(bytes, found[0]) if found else b""
 
+    def has(self, key: str) -> bool:
+        """Return whether the backup has `key`."""
+        return self._execute("SELECT 1 FROM lines WHERE key = ?", (key,)).fetchone() is not None
+
     def select(self, number: int, key: str, etag: str | None) -> bool:
         """Select `key` for line `number` of a preview. Return False if it is already selected with another ETag."""
         self._execute("INSERT OR IGNORE INTO selected VALUES (?, ?, ?)", (number, key, etag))
@@ -52,10 +56,10 @@ class SortedPart:
         """Return the ETag with which `key` was selected. None means that the key was missing."""
         return cast("str | None", self._execute("SELECT etag FROM selected WHERE key = ?", (key,)).fetchone()[0])
 
-    def selected(self) -> Iterator[tuple[int, bytes]]:
-        """Yield the preview's line number and the backup's line for each selected key."""
+    def selected(self) -> Iterator[tuple[int, str, bytes]]:
+        """Yield the preview's line number, the key and the backup's `line` for each selected key."""
         for number, key in self._execute("SELECT number, key FROM selected ORDER BY rowid"):
-            yield number, self.line(key)
+            yield number, key, self.line(key)
 
 
 @contextmanager

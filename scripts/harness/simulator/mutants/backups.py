@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 from kvclient.ops.listings.all_replicas import AllReplicas
@@ -30,6 +31,16 @@ def preview_trusts_one_listing(patch: Patcher) -> None:
 
 def selection_reads_one_quorum(patch: Patcher) -> None:
     patch.setattr(_SelectionRestorer, "_read", lambda restorer, store, key, left_s: store.get(key))
+
+
+def selection_deletes_unconditionally(patch: Patcher) -> None:
+    delete = _SelectionRestorer._delete
+
+    async def without_condition(restorer: _SelectionRestorer, store: Any, key: str) -> str:
+        unconditional: Any = SimpleNamespace(delete=lambda key, **_: store.delete(key))
+        return await delete(restorer, unconditional, key)
+
+    patch.setattr(_SelectionRestorer, "_delete", without_condition)
 
 
 def selection_writes_unconditionally(patch: Patcher) -> None:

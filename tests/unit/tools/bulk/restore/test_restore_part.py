@@ -68,7 +68,7 @@ async def test_only_the_part_is_restored_and_a_dry_run_predicts_it(
 ) -> None:
     writes = len(cluster.requests(m.Mutate, m.Write, m.Merge))
     predicted = await restored(cluster, file, "orders", "eu/", overwrite=overwrite, is_dry_run=True)
-    assert predicted.counts == {**counts, "different": 2}
+    assert predicted.counts == {**counts, "different": 2, "newer": 1}
     assert len(cluster.requests(m.Mutate, m.Write, m.Merge)) == writes
     assert (await restored(cluster, file, "orders", "eu/", overwrite=overwrite)).counts == counts
     assert await values(orders) == {"eu/1": first, "eu/2": "open", "eu/9": "new"}

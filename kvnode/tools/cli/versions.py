@@ -1,0 +1,61 @@
+"""The command `versions`. `kvnode.tools.bulk.continuous.history` does the work."""
+
+from __future__ import annotations
+
+import sys
+from itertools import islice
+from pathlib import Path
+
+import click
+
+from kvclient import InvalidRequest
+from kvnode.tools.admin import output
+from kvnode.tools.cli.base import command
+from kvnode.tools.cli.options import ClusterOptions, json_option, store_option, target_options
+
+_NOT_FOUND = 1
+_TABLE_ROWS_MAX = 1000
+
+
+@command(short_help="List the values of a key in a continuous backup.")
+@click.argument("key")
+@click.option(
+    "--from",
+    "source",
+    metavar="FILE",
+    type=click.Path(path_type=Path, dir_okay=False),
+    required=True,
+    help="The file of `kvnode backup --follow`.",
+)
+@target_options
+@store_option
+@json_option
+def versions(key: str, source: Path, cluster: ClusterOptions, as_json: bool) -> None:
+    """List the values that KEY has had, oldest first, each with the two points between which it changed.
+
+    To return to the state before a change, pass its time "changed after" to `kvnode restore --at`. A value that was
+    overwritten before the next point is not listed. With --json, each change is one line.
+
+    The command reads only FILE, and needs no cluster. The exit code is 1 if no point has the key.
+    """
+    from kvnode.tools.bulk.continuous import choice, history, reader
+
+    store = cluster.store
+    try:
+        f"{store}{key}".encode()
+    except UnicodeEncodeError as error:
+        raise InvalidRequest(f"the key {key!r:.80} or its store is not valid Unicode; both are UTF-8") from error
+    is_found = False
+    with reader.opened(source) as file:
+        changes = history.changes(file, store, key)
+        while some := list(islice(changes, _TABLE_ROWS_MAX)):
+            is_found = True
+            if as_json:
+                for change in some:
+                    output.echo(change.as_json(store))
+            else:
+                output.echo(output.table(history.HEADERS, [change.row() for change in some]))
+        if not is_found:
+            choice.check_stores(file, choice.newest(file), [store])
+            output.notice(f"no point of {source} has the key {key!r:.80} in store {store!r}")
+            sys.exit(_NOT_FOUND)
