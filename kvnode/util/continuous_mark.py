@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 _MARK = b"kvnd"
@@ -10,8 +11,13 @@ _SQLITE_MAGIC = b"SQLite format 3\0"
 APPLICATION_ID = int.from_bytes(_MARK, "big")
 
 
+def lock_path(path: Path) -> Path:
+    """Return the file that the follower of the continuous backup `path` locks."""
+    return Path(f"{path}-lock")
+
+
 def is_continuous_backup(path: Path) -> bool:
-    """Return whether `path` is a readable regular file that `kvnode backup --follow` has created.
+    """Return whether `path` is a regular file that `kvnode backup --follow` has created.
 
     Do not call this while the same process has the database open: closing any descriptor of a file releases all POSIX
     locks that the process has on it, including SQLite's.
@@ -21,6 +27,8 @@ def is_continuous_backup(path: Path) -> bool:
             return False
         with path.open("rb") as file:
             head = file.read(_MARK_OFFSET + len(_MARK))
+    except PermissionError:  # another user's file, which whoever may write the directory could still replace
+        return os.path.exists(lock_path(path))
     except OSError:
         return False
     return head.startswith(_SQLITE_MAGIC) and head[_MARK_OFFSET:] == _MARK

@@ -5,6 +5,7 @@
     wait        failed requests and the longest wait of a request, with and without a backup
     rate        keys per second against the version of --before, in alternating rounds
     memory      the command's peak memory with --keys, and with ten times as many
+    distance    the longest wait of a put while a continuous backup follows from 1, 50 and 100 ms away
 
 With --keep, the clusters of `wait`, `rate` and `memory` are filled only once.
 """
@@ -14,6 +15,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import multiprocessing
 import os
 import random
 import statistics
@@ -22,7 +24,9 @@ import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Iterator
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,6 +36,7 @@ import kvclient
 from kvnode.config import Config
 from kvnode.local import plan, statefile
 from kvnode.util import destination
+from scripts.benchmarks import distant_follower
 from scripts.benchmarks.command import Report, UsageError, number, options, path
 from scripts.benchmarks.common import machine
 from scripts.benchmarks.large_files import write_backup
@@ -77,8 +82,12 @@ class Cluster(NamedTuple):
 
     def connect(self) -> kvclient.Connecting:
         """Connect a client that makes strong calls."""
-        ports = (self.directory / "ports").read_text().split()
-        return kvclient.connect([f"127.0.0.1:{port}" for port in ports], consistency="strong")
+        return kvclient.connect(self.addresses, consistency="strong")
+
+    @property
+    def addresses(self) -> list[str]:
+        """The nodes' addresses."""
+        return [f"127.0.0.1:{port}" for port in (self.directory / "ports").read_text().split()]
 
     @property
     def file(self) -> Path:
@@ -275,10 +284,42 @@ def memory(folder: Path, arguments: argparse.Namespace) -> Figures:
     return {"peak_mib": peaks, "ratio": round(peaks[10 * arguments.keys] / peaks[arguments.keys], 2)}
 
 
-MEASURES = {measure.__name__: measure for measure in (simulated, real, wait, rate, memory)}
+def distance(folder: Path, arguments: argparse.Namespace) -> Figures:
+    """Make one put after the other, 2 ms apart, during --rounds points of a follower with `--every 1s`."""
+
+    async def measure(cluster: Cluster, round_trip_ms: int | None) -> Figures:
+        waits_s = []
+        async with cluster.connect() as kv:
+            if round_trip_ms is None:
+                work: asyncio.Future[Any] = asyncio.create_task(asyncio.sleep(2 * arguments.rounds))
+            else:
+                follow = partial(distant_follower.follow, cluster.addresses, round_trip_ms / 1000, arguments.rounds)
+                work = asyncio.get_running_loop().run_in_executor(pool, follow)
+            while not work.done():
+                began_s = time.monotonic()
+                await kv.put(f"key{random.randrange(arguments.keys):08}", os.urandom(VALUE_BYTES))
+                waits_s.append(time.monotonic() - began_s)
+                await asyncio.sleep(0.002)
+        waits_s.sort()
+        return {
+            "puts": len(waits_s),
+            "p99_ms": round(waits_s[len(waits_s) * 99 // 100] * 1000, 1),
+            "longest_ms": round(waits_s[-1] * 1000, 1),
+            "interval_s": await work,
+        }
+
+    with (
+        kept(folder / str(arguments.keys), arguments.keys) as cluster,
+        ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool,
+    ):
+        pool.submit(int).result()  # its imports would delay the first puts
+        return {f"{ms} ms" if ms else "no follower": asyncio.run(measure(cluster, ms)) for ms in (None, 1, 50, 100)}
+
+
+MEASURES = {measure.__name__: measure for measure in (simulated, real, wait, rate, memory, distance)}
 OPTIONS = options(
     keys=number(100_000, f"keys of {VALUE_BYTES} bytes"),
-    rounds=number(5, "rounds of `wait` and `rate`"),
+    rounds=number(5, "rounds of `wait` and `rate`, and points of `distance`"),
     before=path("for `rate`, the Python of the other version's environment"),
     keep=path("where to keep the filled clusters", "DIRECTORY"),
 ) | {"measure": {"choices": MEASURES}}

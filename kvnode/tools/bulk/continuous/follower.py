@@ -199,6 +199,7 @@ class Follower:
         loop = asyncio.get_running_loop()
         until_s = max(until_s, loop.time() + self._every_s / 2)  # or a follower that is always late would fall behind
         try:
+            self._file.empty_log()  # on a full disk, this frees the space of a discarded draft
             while self._file.prune(round(1000 * self._options.keep_s)):
                 await asyncio.sleep(0)
                 if loop.time() >= until_s:

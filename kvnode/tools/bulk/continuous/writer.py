@@ -27,7 +27,7 @@ from kvnode.tools.bulk.continuous.layout import Damaged, Page
 from kvnode.tools.bulk.continuous.point import Point, Scope
 from kvnode.tools.bulk.continuous.reader import Reader
 from kvnode.util import destination, files
-from kvnode.util.continuous_mark import is_continuous_backup
+from kvnode.util.continuous_mark import is_continuous_backup, lock_path
 
 ERASED_MAX = 20_000
 """The most records that one call of `Writer.prune` erases, so that a shorter `--keep` does not hold up the points."""
@@ -58,14 +58,14 @@ def opened(path: Path) -> Iterator[Writer]:
                 real.open("rb").close()  # a lack of permission has its own message
                 raise ConfigError(f"{path} exists and is not a continuous backup; choose another file, or move it away")
             # The lock has its own file, because on macOS and NFS it would conflict with SQLite's locks.
-            lock = stack.enter_context(files.open_own(Path(f"{real}-lock")))
+            lock = stack.enter_context(files.open_own(lock_path(real)))
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 raise ConfigError(f"another follower is writing {path}; stop it, or choose another file") from error
             if not real.exists():
                 _create(real)
-            for each in (real, Path(f"{real}-lock"), *_logs(real)):  # a copy may have been given other permissions
+            for each in (real, lock_path(real), *_logs(real)):  # a copy may have been given other permissions
                 with suppress(FileNotFoundError):
                     if each.stat().st_mode & 0o777 != _MODE:
                         each.chmod(_MODE)

@@ -447,6 +447,7 @@ def test_a_snapshot_stays_in_the_journal_if_its_copy_would_take_the_reserve(tmp_
         snapshot = database.freeze(END)
         store(database, version(1))
         assert list(tmp_path.glob("*.tmp")) == []
+        assert database.measure(True).footprint.snapshot_copies == 0
         assert list(snapshot(b"")) == version(0)
 
 
@@ -476,6 +477,7 @@ def test_a_copy_whose_room_another_node_takes_keeps_the_reserve_and_the_snapshot
         assert list(snapshot(b"")) == version(0)
         assert min(spare) > 0
         assert copy.exists() == is_copied
+        assert database.measure(True).footprint.snapshot_copies == 1
         assert ("the disk has no room for it" in caplog.text) != is_copied
         del snapshot
         store(database, version(2))

@@ -167,6 +167,21 @@ def test_a_damaged_file_is_right_up_to_a_stated_point(path, damage, intact):
         assert [values_at(file, point) for point in verdict.intact] == STATES[:intact]
 
 
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "UPDATE slots SET record = zeroblob(length(record)) WHERE id = 2",
+        "DELETE FROM points WHERE number = 4",
+        "INSERT INTO free_slots SELECT length(record), id FROM slots",
+    ],
+)
+def test_a_writer_does_not_build_on_damage(path, damage):
+    run_sql(path, damage)
+    with writer.opened(path) as file, pytest.raises(Damaged):  # noqa: PT012
+        file.check()
+        add_point(file, {"a": 3, "b": 1})
+
+
 def test_a_torn_copy_never_gives_a_wrong_point(path, tmp_path):
     before = path.read_bytes()
     with writer.opened(path) as file:
@@ -225,6 +240,15 @@ def test_no_command_replaces_a_continuous_backup(path):
     with pytest.raises(ConfigError, match="erase all its points"), destination.writing(path, "export"):
         pass
     assert history(path) == STATES
+
+
+def test_no_command_replaces_a_continuous_backup_that_it_may_not_read(path, monkeypatch):
+    def denied(*_):
+        raise PermissionError
+
+    monkeypatch.setattr(type(path), "open", denied)
+    with pytest.raises(ConfigError, match="erase all its points"), destination.writing(path, "backup"):
+        pass
 
 
 def test_a_later_format_is_refused(path):
