@@ -125,7 +125,7 @@ def test_usage_lists_the_stores_and_the_largest_keys_of_one(shared_cluster: Real
 
 def test_alerts_use_only_exported_metrics_and_labels(samples: list[Sample]) -> None:
     labels = {each.name: set(each.labels) for each in samples}
-    assert len(RULES) == 11
+    assert len(RULES) == 12
     for rule in RULES:
         used = re.findall(r"(kvnode_\w+)(?:\{(.*?)\})?", rule["expr"])
         assert used
