@@ -16,7 +16,7 @@ from typing import Any
 import kvclient
 from kvnode.tools.bulk.continuous import writer
 from kvnode.tools.bulk.continuous.follower import Follower, Job
-from kvnode.tools.bulk.continuous.source import WholeSnapshots
+from kvnode.tools.bulk.continuous.increments import Increments
 
 
 class _Relay(asyncio.Protocol):
@@ -51,7 +51,7 @@ def follow(addresses: list[str], round_trip_s: float, points: int) -> float:
     """Store a first point and then `points` more, and return the median of the seconds between them."""
 
     async def main(file: writer.Writer) -> None:
-        follower = Follower(file, Job(every_s=1), WholeSnapshots(None))
+        follower = Follower(file, Job(every_s=1), Increments(file, None))
         running = asyncio.create_task(follower.run(lambda members: kvclient.connect(addresses).once()))
         while file.newest is None or file.newest.number <= points:
             if (await asyncio.wait([running], timeout=0.1))[0]:

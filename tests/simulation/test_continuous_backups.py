@@ -27,6 +27,7 @@ from kvnode.tools.bulk.backup import archive, backup
 from kvnode.tools.bulk.continuous import reader, writer
 from kvnode.tools.bulk.continuous.follower import Follower, Job
 from kvnode.tools.bulk.continuous.identity import OtherCluster
+from kvnode.tools.bulk.continuous.increments import Increments
 from kvnode.tools.bulk.continuous.source import WholeSnapshots
 
 pytestmark = pytest.mark.slow
@@ -54,7 +55,7 @@ async def following(
     """Run a follower during the block. An error that has stopped it is raised at the end."""
     seeds = world.addresses.split(",")[:3]
     with writer.opened(path) as file:
-        follower = Follower(file, job, source or WholeSnapshots(1.0))
+        follower = Follower(file, job, source or Increments(file, 1.0))
         task = asyncio.create_task(follower.run(lambda members: kvclient.connect([*seeds, *members]).once()))
         try:
             yield file

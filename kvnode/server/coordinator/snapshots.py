@@ -7,6 +7,8 @@ together and merges their rows.
 A snapshot belongs to one client connection, and no other connection can read it. The pause ends at the client's request
 or at its time limit. The snapshot is closed with its connection, when its lease ends, when the disk or
 SQLite's journal is full, or when its private copy fails.
+
+A follower's snapshot also lists the rows that have changed since an earlier one of the same connection (R263).
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from kvnode.server.cluster.view import RING_PREFIX, View
 from kvnode.server.coordinator.request import Request, RequestHandlers
 from kvnode.server.coordinator.scheduling.backlog import Backlog
 from kvnode.server.runtime import Runtime, TimerHandle
+from kvnode.server.storage.changed_rows import ChangedRows
 from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.errors import SnapshotLost
 from kvnode.server.storage.snapshot import Snapshot
@@ -31,6 +34,7 @@ from kvnode.server.storage.snapshot import Snapshot
 SNAPSHOTS_MAX: Final = 4
 """Maximum number of open snapshots. Each keeps up to two segments of the write-ahead log in memory."""
 PAGE_ROWS_MAX: Final = 1000
+_CHANGES_PAGE_KEYS: Final = 4000
 _PAGE_BYTES: Final = 512 * 1024
 _LAST_BACKUP: Final = "last-backup"
 _LAST_POINT: Final = "last-point"
@@ -40,16 +44,23 @@ _log: Final = logging.getLogger("kvnode")
 
 
 class _Lease:
-    def __init__(self, number: int, snapshot: Snapshot, time_ms: int, ends_s: float) -> None:
+    def __init__(self, link: Link, number: int, snapshot: Snapshot, time_ms: int, ends_s: float) -> None:
+        self.link = link
         self.number = number
         self.snapshot = snapshot
         self.time_ms = time_ms
         self.ends_s = ends_s
+        self.changes: list[bytes] | None = None
+        """The keys of the rows that may have changed since the follower's earlier snapshot, or None if unknown."""
         self.pause: TimerHandle | None = None
         """The timer that ends the snapshot's write pause, or None.
 
         During the pause, the node acknowledges no writes.
         """
+
+    def reply(self, request: Request, *, is_paused: bool) -> None:
+        count = m.CHANGES_UNKNOWN if self.changes is None else len(self.changes)
+        request.reply(m.SnapshotReply(request.number, self.time_ms, int(is_paused), count))
 
 
 class Snapshots:
@@ -61,7 +72,8 @@ class Snapshots:
         self._backlog = backlog
         self._clock = runtime.clock
         self._timers = runtime.timers
-        self._leases: dict[Link, _Lease] = {}
+        self._leases: list[_Lease] = []
+        self._changed: ChangedRows[Link] = ChangedRows(engine.groups)
         self.last_backup_ms = int.from_bytes(engine.load_meta(_LAST_BACKUP) or b"", "big")
         """When a client last reported a complete backup, or 0 (R153)."""
         self.last_point_ms = int.from_bytes(engine.load_meta(_LAST_POINT) or b"", "big")
@@ -81,7 +93,7 @@ class Snapshots:
         return {
             m.TakeSnapshot: self._take,
             m.KeepSnapshot: self._keep,
-            **self._backlog.as_slow({m.ReadSnapshot: self._read}),
+            **self._backlog.as_slow({m.ReadSnapshot: self._read, m.ListChanges: self._list_changes}),
         }
 
     def tick(self, now_s: float) -> None:
@@ -89,14 +101,17 @@ class Snapshots:
 
         If the disk or the database's journal is full, close all snapshots.
         """
-        for link, lease in list(self._leases.items()):
+        for link in self._changed.followers:
             if not link.is_open:
-                self._close(link)
+                self._changed.forget(link)
+        for lease in list(self._leases):
+            if not lease.link.is_open:
+                self._close(lease)
                 continue
             why = "its lease has ended" if now_s > lease.ends_s else self._lack_of_room()
             if why:
                 _log.warning("closing the snapshot of a backup, because %s", why)
-                self._close(link)
+                self._close(lease)
 
     def _lack_of_room(self) -> str:
         """Return why the node has no room for what a snapshot keeps, or ""."""
@@ -111,16 +126,21 @@ class Snapshots:
             limit = m.SNAPSHOT_PAUSE_MS_MAX
             request.fail(codes.INVALID_REQUEST, f"a pause must last 1 to {limit} ms, got {message.pause_ms} ms")
             return
-        self._close(request.link)
+        for earlier in list(self._leases):
+            # A follower checks an earlier snapshot while it takes further ones.
+            if earlier.link is request.link and (not message.mark or earlier.number == message.number):
+                self._close(earlier)
         if obstacle := self._obstacle(message.epoch):
             request.fail(codes.OVERLOADED, obstacle)
             return
         ends_s = self._clock.monotonic_s() + m.SNAPSHOT_LEASE_S
-        lease = _Lease(message.number, self._engine.snapshot(), self._clock.wall_ms(), ends_s)
-        self._leases[request.link] = lease
+        lease = _Lease(request.link, message.number, self._engine.snapshot(), self._clock.wall_ms(), ends_s)
+        if message.mark:
+            lease.changes = self._changed.on_snapshot(request.link, message.mark, message.since)
+        self._leases.append(lease)
         self._engine.groups.pause()
         lease.pause = self._timers.call_later(message.pause_ms / 1000, partial(self._resume, lease))
-        request.reply(m.SnapshotReply(request.number, lease.time_ms, 1))
+        lease.reply(request, is_paused=True)
 
     def _obstacle(self, epoch: int) -> str:
         """Return why no snapshot can be taken now, or ""."""
@@ -149,8 +169,8 @@ class Snapshots:
         was_paused = lease.pause is not None
         self._resume(lease)
         if not message.keep:
-            self._close(request.link)
-        request.reply(m.SnapshotReply(request.number, lease.time_ms, int(was_paused)))
+            self._close(lease)
+        lease.reply(request, is_paused=was_paused)
 
     def _note_backup(self, request: Request) -> None:
         self.last_backup_ms = self._clock.wall_ms()
@@ -169,23 +189,45 @@ class Snapshots:
         if (lease := self._renewed(request, message.snapshot)) is None:
             return
         rows_max = min(max(1, message.limit), PAGE_ROWS_MAX)
+        if len(message.keys) > PAGE_ROWS_MAX:
+            request.fail(codes.INVALID_REQUEST, f"a page has at most {PAGE_ROWS_MAX} keys, got {len(message.keys)}")
+            return
         try:
-            states, more = lease.snapshot.page(message.start, min(message.end, RING_PREFIX), rows_max, _PAGE_BYTES)
+            if message.keys:
+                states, more = lease.snapshot.lookup([key for key in message.keys if key < RING_PREFIX], _PAGE_BYTES)
+            else:
+                states, more = lease.snapshot.page(message.start, min(message.end, RING_PREFIX), rows_max, _PAGE_BYTES)
         except SnapshotLost as error:
             _log.warning("closing the snapshot of a backup, because %s; check the disk, and back up again", error)
-            self._close(request.link)
+            self._close(lease)
             request.fail(codes.INVALID_REQUEST, _CLOSED)
             return
         request.reply(m.SnapshotPage(request.number, [snapshot_row(key, state) for key, state in states], int(more)))
 
+    def _list_changes(self, request: Request, message: m.ListChanges) -> None:
+        if (lease := self._renewed(request, message.snapshot)) is None:
+            return
+        changes = lease.changes
+        if changes is None or not 0 <= message.offset < len(changes):
+            request.fail(codes.INVALID_REQUEST, f"the snapshot has no changed row at offset {message.offset}")
+            return
+        keys: list[bytes] = []
+        size = 0
+        for key in changes[message.offset : message.offset + _CHANGES_PAGE_KEYS]:
+            keys.append(key)
+            size += len(key)
+            if size >= _PAGE_BYTES:
+                break
+        request.reply(m.ChangesPage(request.number, keys))
+
     def _renewed(self, request: Request, number: int) -> _Lease | None:
         """Renew and return the lease of the request's snapshot. If there is none, fail the request."""
-        lease = self._leases.get(request.link)
-        if lease is None or lease.number != number:
-            request.fail(codes.INVALID_REQUEST, _CLOSED)
-            return None
-        lease.ends_s = self._clock.monotonic_s() + m.SNAPSHOT_LEASE_S
-        return lease
+        for lease in self._leases:
+            if lease.link is request.link and lease.number == number:
+                lease.ends_s = self._clock.monotonic_s() + m.SNAPSHOT_LEASE_S
+                return lease
+        request.fail(codes.INVALID_REQUEST, _CLOSED)
+        return None
 
     def _resume(self, lease: _Lease) -> None:
         if lease.pause is not None:
@@ -193,10 +235,10 @@ class Snapshots:
             lease.pause = None
             self._engine.groups.resume()
 
-    def _close(self, link: Link) -> None:
-        if (lease := self._leases.pop(link, None)) is not None:
-            self._resume(lease)
-            lease.snapshot.close()
+    def _close(self, lease: _Lease) -> None:
+        self._leases.remove(lease)
+        self._resume(lease)
+        lease.snapshot.close()
 
 
 def snapshot_row(key: bytes, state: KeyState) -> m.SnapshotRow:

@@ -96,6 +96,8 @@ class GroupCommitter:
         """The number of syncs with which the engine has tested the disk while a group waited for room in the log."""
         self.is_paused = False
         """True between `pause` and `resume`."""
+        self.on_write: Callable[[Group], None] | None = None
+        """If set, it receives each group before the engine does (R263)."""
         self._is_withheld = False
         """True if a group commit has finished while the committer is paused. Its callbacks then wait for `resume`."""
         self._idle: asyncio.Future[None] | None = None
@@ -111,6 +113,11 @@ class GroupCommitter:
     def has_spare_room(self) -> bool:
         """Whether a batch of background writes leaves enough room in the log for the writes of clients (R94)."""
         return not (self.is_crowded or self._full or self._open.is_full or self.backlog_bytes > _SPARE_BYTES)
+
+    @property
+    def in_progress(self) -> Group | None:
+        """The group that the engine has received, but that is not complete."""
+        return self._written
 
     def pending_keys(self, keys_max: int) -> list[bytes] | None:
         """Return the keys of all incomplete groups, which a scan may not see yet, or None if they exceed `keys_max`."""
@@ -231,4 +238,7 @@ class GroupCommitter:
         else:
             return
         self._written = group
+        on_write = self.on_write
+        if on_write is not None:
+            on_write(group)
         self._write(group)

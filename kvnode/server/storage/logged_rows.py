@@ -40,7 +40,7 @@ from kvnode.server.storage.name_cache import NameCache
 from kvnode.server.storage.name_index import NameIndex
 from kvnode.server.storage.name_listing import NameListing
 from kvnode.server.storage.row_codec import decode, decode_content, with_checksum
-from kvnode.server.storage.snapshot import FrozenRows
+from kvnode.server.storage.snapshot import FrozenRows, logged_first
 from kvnode.server.storage.worker import Worker
 
 SEGMENT_ROWS_MAX: Final = 40_000
@@ -308,7 +308,9 @@ class LoggedRows:
         stored = self._database.freeze(end)
         previous = self._previous.freeze(end)
         current = self._current.freeze(end)
-        return lambda start: merge_newer(current(start), merge_newer(previous(start), stored(start)))
+        return logged_first(
+            [current, previous], lambda start: merge_newer(current(start), merge_newer(previous(start), stored(start)))
+        )
 
     def checkpoint(self, callback: Callback) -> None:
         """Call `callback` once all rows that were submitted so far are in the database's files."""

@@ -6,7 +6,7 @@ rows keep using disk space and memory, even if they have been overwritten.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from kvnode.core.model.record import KeyState
 from kvnode.server.storage import row_codec, row_delta
@@ -17,6 +17,24 @@ FrozenRows = Callable[[bytes], Iterator[tuple[bytes, bytes | None]]]
 It yields tuples of a key and its encoded row, in key order. The row is None if the key was removed. Each call
 invalidates the previous call's iterator. The snapshot is released when the function is no longer referenced.
 """
+
+
+def logged_first(segments: Sequence[FrozenRows], merged: FrozenRows) -> FrozenRows:
+    """Return the rows of `merged`, but take the first from the log's `segments`, newest first, if it has the given key.
+
+    A follower looks up keys that were written seconds ago (R263), and most of those then cost no seek in the database.
+    """
+
+    def rows_from(start: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+        for segment in segments:
+            first = next(segment(start), None)
+            if first is not None and first[0] == start:
+                yield first
+                start += b"\0"
+                break
+        yield from merged(start)
+
+    return rows_from
 
 
 class Snapshot:
@@ -41,8 +59,6 @@ class Snapshot:
         """
         assert self._rows is not None, "the snapshot is closed"
         states: list[tuple[bytes, KeyState]] = []
-        deltas = self._deltas
-        decode = row_codec.decode
         for key, row in self._rows(start):
             if key >= end:
                 break
@@ -50,10 +66,29 @@ class Snapshot:
                 continue
             if len(states) >= rows_max or bytes_max <= 0:
                 return states, True
-            state = decode(key, row)
-            states.append((key, row_delta.apply(key, state, deltas[key]) if key in deltas else state))
+            states.append((key, self._state(key, row)))
             bytes_max -= len(key) + len(row)
         return states, False
+
+    def lookup(self, keys: Iterable[bytes], bytes_max: int) -> tuple[list[tuple[bytes, KeyState]], bool]:
+        """Return a tuple of the rows of those `keys` that have one, and whether `bytes_max` has left some keys unread.
+
+        Raises DamagedRow and SnapshotLost.
+        """
+        assert self._rows is not None, "the snapshot is closed"
+        states: list[tuple[bytes, KeyState]] = []
+        for key in keys:
+            if bytes_max <= 0:
+                return states, True
+            found, row = next(self._rows(key), (key, None))
+            if found == key and row is not None:
+                states.append((key, self._state(key, row)))
+                bytes_max -= len(key) + len(row)
+        return states, False
+
+    def _state(self, key: bytes, row: bytes) -> KeyState:
+        state = row_codec.decode(key, row)
+        return row_delta.apply(key, state, self._deltas[key]) if key in self._deltas else state
 
     def close(self) -> None:
         """Release the files and the memory. Closing again has no effect."""

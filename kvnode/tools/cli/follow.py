@@ -101,7 +101,7 @@ def run_follower(
     import kvclient
     from kvnode.tools.bulk.continuous import writer
     from kvnode.tools.bulk.continuous.follower import Follower, Job
-    from kvnode.tools.bulk.continuous.source import WholeSnapshots
+    from kvnode.tools.bulk.continuous.increments import Increments
 
     if stores and all_stores:
         raise click.UsageError("use either --all or --store, not both")
@@ -115,4 +115,4 @@ def run_follower(
 
     job = Job(every_s, keep_s, stores if stores or all_stores else None, target.cluster)
     with writer.opened(file) as opened:
-        uvloop.run(Follower(opened, job, WholeSnapshots(pace)).run(connect))
+        uvloop.run(Follower(opened, job, Increments(opened, pace)).run(connect))

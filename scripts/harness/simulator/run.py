@@ -270,6 +270,7 @@ class Trial:
             ),
             small_chunks(self.scenario),
             small_pages(),
+            self.context.points,
             small_batches(self.scenario),
             busy_nodes(cluster.start_ms),
             checked_pages(self.states) if has_oracle() else nullcontext(),

@@ -143,8 +143,11 @@ class Scenario:
     @property
     def keys(self) -> tuple[str, ...]:
         """The sorted keys that are restored or used, except those of locks, CRDTs and workloads with own checkers."""
-        others = ("aimed", "backup", "budgets", "join", "ledger", "lock", "watch prefix", "promise", "expire", "outage")
-        acts = [act for acts in self.clients for act in acts if act.f not in (*others, "sessions")]
+        others = (
+            "aimed", "backup", "budgets", "join", "ledger", "lock", "watch prefix", "promise", "expire", "outage",
+            "sessions", "point",
+        )  # fmt: skip
+        acts = [act for acts in self.clients for act in acts if act.f not in others]
         return tuple(sorted({key for act in acts for key in act.keys}.union(self.cluster.restored_keys)))
 
     @property

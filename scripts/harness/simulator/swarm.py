@@ -23,6 +23,7 @@ from scripts.harness.simulator.faults import CLOCK_FAULTS, PERMANENT
 from scripts.harness.simulator.hash_tags import with_tags
 from scripts.harness.simulator.lock_check import QUEUE_TTL_MS
 from scripts.harness.simulator.majority_stores import with_majority
+from scripts.harness.simulator.point_check import with_follower
 from scripts.harness.simulator.restored import with_restore
 from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario
 from scripts.harness.simulator.store_settings import with_settings
@@ -119,6 +120,8 @@ class Bias:
     """Fraction of all calls that are multi-key transactions."""
     backups: int = 0
     """Number of backups that the first client takes (`backup_check`)."""
+    points: int = 0
+    """Number of points that a further client stores as a follower (`point_check`). This changes nothing else."""
     calls: int = 0
     """Number of everyday calls, such as touch and pop, that each client makes."""
     write_bursts: float = 0.0
@@ -182,6 +185,8 @@ ORDINARY: Final = replace(
 
 def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     """Generate the scenario for `seed`, subject to `bias`."""
+    if bias.points:
+        return with_follower(random.Random(f"points {seed}"), draw(seed, replace(bias, points=0)), bias.points)
     if any(bias.w_is_majority):
         scenario = draw(seed, replace(bias, w_is_majority=NO_BIAS.w_is_majority))
         is_majority = bias.w_is_majority[seed // BLOCK % len(bias.w_is_majority)]

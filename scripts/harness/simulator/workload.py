@@ -34,6 +34,7 @@ from scripts.harness.simulator.budget_check import run_budgets
 from scripts.harness.simulator.crdt_check import CrdtWorkload
 from scripts.harness.simulator.lock_check import LockChecker
 from scripts.harness.simulator.oracle import Oracle
+from scripts.harness.simulator.point_check import PointCheck
 from scripts.harness.simulator.prefix_watchers import PrefixWatcher
 from scripts.harness.simulator.promise_check import PromiseCheck
 from scripts.harness.simulator.rare_states import renew_beside_a_cut, wait_for_arrival
@@ -69,6 +70,7 @@ class RunContext:
         self.crdts = CrdtWorkload(world, scenario.cluster)
         self.transactions = TxnWorkload(world.loop.time)
         self.backups = BackupWorkload(self.transactions)
+        self.points = PointCheck()
         self.watchers: list[Watcher] = []
         self.prefix_watchers: list[PrefixWatcher] = []
         self.locks = LockChecker()
@@ -198,6 +200,9 @@ class Worker:
         if act.f == "backup":
             await self._context.backups.operate(self._kv, begun_s)
             return  # its timeout applies to each page
+        if act.f == "point":
+            await self._context.points.operate(self._kv, is_stored=act.option != "discard")
+            return
         if act.f == "ledger":
             await self._context.transactions.operate(self._kv, act.option, act.keys, act.timeout_ms / 1000)
         elif act.f == "write burst":

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack
+from contextlib import AbstractAsyncContextManager, ExitStack, closing
 from math import inf
 from typing import NamedTuple, NoReturn
 
@@ -111,7 +111,8 @@ class Follower:
         while True:
             try:
                 async with connect(members) as kv:
-                    await self._follow(kv)
+                    with closing(self._source):
+                        await self._follow(kv)
                     members = list(map(str, Partitions(kv).table.addresses))
             except NotConnected as error:
                 self._note_failure(error)
@@ -149,7 +150,7 @@ class Follower:
         opened_s = inf
         with ExitStack() as drafts:
             try:
-                async with snapshot.taken(kv, round_trip_s=round_trip_s, on_pause=pauses_s.append) as taken:
+                async with self._source.taken(kv, round_trip_s, pauses_s.append) as taken:
                     opened_s = loop.time()
                     node_ids = self._identity.check(kv)
                     if not node_ids or taken.table.era != Partitions(kv).table.era:

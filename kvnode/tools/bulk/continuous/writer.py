@@ -22,6 +22,7 @@ from typing import TypeVar
 import msgspec
 
 from kvclient import ConfigError
+from kvclient.internal import item_expires_ms
 from kvnode.tools.bulk.continuous import layout, point, slots
 from kvnode.tools.bulk.continuous.layout import Damaged, Page
 from kvnode.tools.bulk.continuous.point import Point, Scope
@@ -36,6 +37,11 @@ _NAMES_MAX = 500
 """The most keys that one statement looks up."""
 _BUSY_MS = 200
 """How long the follower waits for readers before it leaves the log for the next point to empty."""
+_EXPIRING = """
+    CREATE TEMP TABLE expiring (slot INTEGER PRIMARY KEY, name BLOB NOT NULL, expires_ms INTEGER NOT NULL);
+    CREATE INDEX expiring_by_time ON expiring (expires_ms);
+"""
+"""The live records that expire. The first whole draft completes this table, and every later draft keeps it so."""
 
 T = TypeVar("T")
 _Row = tuple[bytes, int, int, int]
@@ -73,6 +79,7 @@ def opened(path: Path) -> Iterator[Writer]:
             for setting in ("journal_mode = WAL", "synchronous = FULL", "fullfsync = ON", f"busy_timeout = {_BUSY_MS}"):
                 db.execute(f"PRAGMA {setting}")
             db.execute("CREATE TEMP TABLE seen (slot INTEGER PRIMARY KEY)")
+            db.executescript(_EXPIRING)
             writer = Writer(path, db)
         yield writer
 
@@ -112,7 +119,7 @@ class Writer:
     def __init__(self, path: Path, db: sqlite3.Connection) -> None:
         self.path = path
         self.reader = Reader(path, db)
-        """Reads through the writer's own connection. Use it only while there is no draft."""
+        """Reads through the writer's own connection. During a draft, only the keys of earlier points are right."""
         self.newest = self.reader.newest()
         self._db = db
         self._inode = path.stat()
@@ -222,7 +229,8 @@ class Draft:
 
     def put(self, page: Page) -> None:
         """Give these keys their values. Unchanged keys, and stores that the point does not follow, are ignored."""
-        records = layout.encode_page({store: items for store, items in page.items() if self._scope.follows(store)})
+        page = {store: items for store, items in page.items() if self._scope.follows(store)}
+        records = layout.encode_page(page)
         hashes = {name: layout.hash_of(record) for name, record in records.items()}
         with _writing(self._path):
             stored = self._live(list(records))
@@ -234,6 +242,7 @@ class Draft:
             self._db.executemany("INSERT INTO live VALUES (?, ?, ?, ?)", rows)
             if self.is_whole and self._previous is not None:
                 self._db.executemany("INSERT INTO seen VALUES (?)", [(slot,) for slot in unchanged.values()])
+            self._note_expiry(page, unchanged | dict(zip(names, ids, strict=True)))
         self._given += len(records)
         self._keys += len(names)
         self._digest += sum(hashes[name] for name in names)
@@ -245,6 +254,14 @@ class Draft:
             rows = self._live(list({layout.name_of(store, key) for store, key in keys}))
             self._end(rows)
         self.changed += len(rows)
+
+    def expire(self, time_ms: int) -> None:
+        """Remove the keys that have expired by `time_ms`. This writer must have committed a whole draft before."""
+        query = "SELECT live.* FROM expiring CROSS JOIN live USING (name) WHERE expires_ms <= ? LIMIT ?"
+        with _writing(self._path):
+            while rows := self._db.execute(query, (time_ms, _NAMES_MAX)).fetchall():
+                self._end(rows)
+                self.changed += len(rows)
 
     def commit(self, time_ms: int, interval_ms: int) -> Point:
         """Make the point durable, and return it. `Point` describes the arguments."""
@@ -260,6 +277,15 @@ class Draft:
             self._db.execute("COMMIT")
         self.committed = new
         return new
+
+    def _note_expiry(self, page: Page, slot_ids: dict[bytes, int]) -> None:
+        rows = []
+        for store, items in page.items():
+            for item in items:
+                if expires_ms := item_expires_ms(item):
+                    name = layout.name_of(store, item.key)
+                    rows.append((slot_ids[name], name, expires_ms))
+        self._db.executemany("INSERT OR IGNORE INTO expiring VALUES (?, ?, ?)", rows)
 
     def _delete_unseen(self) -> None:
         query = "SELECT * FROM live WHERE name > ? AND first < ? AND slot NOT IN seen ORDER BY name LIMIT ?"
@@ -280,5 +306,6 @@ class Draft:
     def _end(self, rows: list[_Row]) -> None:
         self._db.executemany("DELETE FROM live WHERE name = ?", [row[:1] for row in rows])
         self._db.executemany("INSERT INTO past VALUES (?, ?, ?, ?, ?)", [(self._number, *row) for row in rows])
+        self._db.executemany("DELETE FROM expiring WHERE slot = ?", [(slot,) for _, _, _, slot in rows])
         self._keys -= len(rows)
         self._digest -= sum(found for _, _, found, _ in rows)

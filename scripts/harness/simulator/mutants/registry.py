@@ -37,6 +37,7 @@ from scripts.harness.simulator.mutants import (
     membership,
     outcomes,
     overlay,
+    points,
     prefix_watches,
     purge,
     recovery,
@@ -299,6 +300,8 @@ BACKED_UP_APART: Final = replace(
     BACKED_UP, shapes=((3, 3, 2, 2),), faults=("partition",), is_steered=True, fault_count=6
 )
 """The client that takes the backups may reach only nodes that have missed writes."""
+FOLLOWED: Final = Bias(points=30)
+"""A follower takes points during an otherwise unbiased run."""
 HOUSEKEEPING: Final = Bias(
     patterns=("refill", "slide", "write and read"), faults=(), is_steered=True, operations=100, horizon_ms=300.0
 )
@@ -648,6 +651,9 @@ MUTANTS: Final = (
     Mutant(backups.snapshot_does_not_pause, "R115", "a snapshot is not of one instant", 50, BACKED_UP_LATE),
     Mutant(backups.snapshot_needs_one_replica, "R115", "a snapshot lacks an acknowledged write", 200, BACKED_UP_APART),
     Mutant(backups.snapshot_discards_every_intent, "R116", TORN, 50, BACKED_UP),
+    Mutant(points.changes_start_at_the_latest_snapshot, "R263", "a point differs from its snapshot", 30, FOLLOWED),
+    Mutant(points.point_asks_one_node_for_changes, "R263", "a point differs from its snapshot", 30, FOLLOWED),
+    Mutant(points.point_keeps_expired_keys, "R263", "a point differs from its snapshot", 60, FOLLOWED),
     Mutant(degraded.slow_node_is_not_detected, "R101", STALLED, 10, Bias(sicknesses=("delayed by 100 ms",))),
     Mutant(
         degraded.coordinator_does_not_avoid_degraded_node, "R102", STALLED, 10, Bias(sicknesses=("delayed by 100 ms",))

@@ -39,6 +39,7 @@ REQUESTS = [
     m.TakeSnapshot(1, 1, 70),
     m.KeepSnapshot(1, 1, 1),
     m.ReadSnapshot(1, 1, b"", b"\xff", 10),
+    m.ListChanges(1, 1, 0),
     m.ChangeMembership(1, "leave", "n1", "", 0, b""),
     m.Status(1),
 ]
@@ -48,6 +49,7 @@ ADMINS = {
     m.TakeSnapshot,
     m.KeepSnapshot,
     m.ReadSnapshot,
+    m.ListChanges,
     m.CompactionRequest,
     m.AntiEntropyRequest,
     m.ChangeMembership,
@@ -65,7 +67,7 @@ def error_code(world: World, user: User | None, request: Any) -> str:
 def test_the_backup_permission_allows_only_snapshots(request_: Any) -> None:
     """S16."""
     is_denied = error_code(World(), make_user("cron", [("backup", "", "")]), request_) == codes.DENIED
-    assert is_denied != (type(request_) in (m.TakeSnapshot, m.KeepSnapshot, m.ReadSnapshot, m.Status))
+    assert is_denied != (type(request_) in (m.TakeSnapshot, m.KeepSnapshot, m.ReadSnapshot, m.ListChanges, m.Status))
 
 
 def test_the_sample_requests_cover_every_request_type() -> None:
