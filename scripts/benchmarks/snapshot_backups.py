@@ -96,10 +96,10 @@ class Cluster(NamedTuple):
 
 
 @contextmanager
-def kept(directory: Path, keys: int, python: str = sys.executable, *up: str) -> Iterator[Cluster]:
+def kept(directory: Path, keys: int, python: str = sys.executable, *up: str, engine: str = "") -> Iterator[Cluster]:
     """Run a cluster with `keys` keys, which are written unless an earlier run has left them in `directory`.
 
-    `up` are further options for `kvnode up`.
+    `up` are further options for `kvnode up`, and `engine` is the storage engine of a new cluster.
     """
     cluster, settings, filled = Cluster(python, directory), directory / "nodes.toml", directory / "filled"
     if not settings.exists():
@@ -107,7 +107,8 @@ def kept(directory: Path, keys: int, python: str = sys.executable, *up: str) -> 
         ports = plan.free_ports(3)
         (directory / "ports").write_text(" ".join(map(str, ports)))
         nodes = (f'[[nodes]]\nid = "n{at}"\nhost = "127.0.0.1"\nport = {port}\n' for at, port in enumerate(ports, 1))
-        settings.write_text('[cluster]\nname = "benchmark"\n' + "".join(nodes))
+        chosen = f'storage_engine = "{engine}"\n' if engine else ""
+        settings.write_text('[cluster]\nname = "benchmark"\n' + chosen + "".join(nodes))
 
     async def load() -> None:
         async with cluster.connect() as kv:

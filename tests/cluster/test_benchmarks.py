@@ -59,6 +59,7 @@ RUNS = {
     "sweep": ("--rounds 1", ""),
     "cache": ("--mb 1 --seconds 2", ""),
     "snapshot": ("wait --keys 20 --rounds 1", ""),
+    "follow": ("--keys 50 --seconds 1 --every 1 --rate 50", ""),
     "memory": (f"{LOAD} --memory-keys 50", ""),
     "peak-memory": ("--seconds 0.5 --sizes 60kB --states one-down --callers 4", ""),
     "steady-state": ("--seconds 1 --concurrency 2", "steady_state.SAMPLES = 9"),
