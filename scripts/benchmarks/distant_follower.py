@@ -40,7 +40,7 @@ class _Relay(asyncio.Protocol):
 class _DistantLoop(asyncio.SelectorEventLoop):
     round_trip_s = 0.0
 
-    async def create_connection(self, factory: Any, host: Any = None, port: Any = None, **options: Any) -> Any:
+    async def create_connection(self, factory: Any, host: Any = None, port: Any = None, **options: Any) -> Any:  # type: ignore[override]
         near, far = socket.socketpair()
         to_node, from_node = await super().create_connection(lambda: _Relay(self.round_trip_s), host, port)
         from_node.other, _ = await super().create_connection(lambda: _Relay(0, to_node), sock=far)

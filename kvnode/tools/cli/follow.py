@@ -111,7 +111,8 @@ def run_follower(
     given = {**target.options, **specified(timeout=cluster.timeout, connect_timeout=cluster.timeout)}
 
     def connect(members: Sequence[str]) -> Connecting:
-        return kvclient.connect(list(dict.fromkeys([*target.address_texts, *members])), **given).once()
+        connecting: Connecting = kvclient.connect(list(dict.fromkeys([*target.address_texts, *members])), **given)
+        return connecting.once()
 
     job = Job(every_s, keep_s, stores if stores or all_stores else None, target.cluster)
     with writer.opened(file) as opened:
