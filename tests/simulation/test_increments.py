@@ -20,11 +20,11 @@ from support.continuous_files import history
 from support.fixed_schedules import Broken, Case, both_ways, claim
 
 import kvclient
+from kvclient.internal import Partitions
 from kvnode.config import Config, StoreConfig
 from kvnode.core.model.dedup import decode_txn_state
 from kvnode.core.model.record import KeyState
 from kvnode.server.storage import changed_rows, row_codec
-from kvnode.server.storage.changed_rows import ChangedRows
 from kvnode.testing.simulation.world import MAIN, SimHost, SimWorld
 from kvnode.tools.bulk.backup import pacing
 from kvnode.tools.bulk.backup.snapshot import ClusterSnapshot
@@ -320,18 +320,13 @@ async def test_a_node_drops_changes_that_exceed_its_limit(world: SimWorld, kv: k
     await points.operate(kv)
 
 
-@pytest.mark.patches
 @scenario(whole=3)
-async def test_a_node_that_lists_no_changes_is_read_whole(world: SimWorld, kv: kvclient.Kv, points: PointCheck) -> None:
-    """A node of release 0.12 ignores the marks, and its reply has no count."""
-    on_snapshot = ChangedRows.on_snapshot
-    old = world.hosts[0].engine.groups
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            ChangedRows, "on_snapshot", lambda rows, *rest: None if rows._groups is old else on_snapshot(rows, *rest)
-        )
-        for _ in range(3):
-            await points.operate(kv)
+async def test_a_node_of_release_0_12_gets_no_mark(world: SimWorld, kv: kvclient.Kv, points: PointCheck) -> None:
+    await asyncio.sleep(1)
+    Partitions(kv).connections["n1"].welcomed.result()["version"] = 15
+    for _ in range(3):
+        await points.operate(kv)
+    assert [bool(host.engine.groups.on_write) for host in world.hosts] == [False, True, True]
 
 
 @scenario(whole=1, compared=2)

@@ -262,7 +262,7 @@ class ScriptedCluster:
         """Run a request on the real node with index `at` and return its reply."""
         self._set_clocks()
         call = Call(message.number)
-        if isinstance(message, m.TakeSnapshot | m.KeepSnapshot | m.ReadSnapshot | m.ListChanges):
+        if isinstance(message, m.TakeSnapshot | m.KeepSnapshot | m.ReadSnapshot | m.ListChanges | m.LookUpRows):
             call = self.snapshot_links.get(at, call)
             call.reply = None
         self.world.hosts[at].node.on_batch(call, [received(message)])

@@ -108,7 +108,7 @@ def _needs(message: Any) -> list[tuple[str, bytes]]:
     match message:
         case m.Status() | m.ChangeMembership(what="") | m.AntiEntropyRequest(begin=0) | m.CompactionRequest(begin=0):
             return []
-        case m.TakeSnapshot() | m.KeepSnapshot() | m.ReadSnapshot() | m.ListChanges():
+        case m.TakeSnapshot() | m.KeepSnapshot() | m.ReadSnapshot() | m.ListChanges() | m.LookUpRows():
             return [(BACKUP, b"")]
         case m.UsageRequest():  # without a store, the reply leaves out those that the user may not read
             return [(READ, f"{message.store}\0".encode())] if message.store else []

@@ -58,10 +58,6 @@ class _Lease:
         During the pause, the node acknowledges no writes.
         """
 
-    def reply(self, request: Request, *, is_paused: bool) -> None:
-        count = m.CHANGES_UNKNOWN if self.changes is None else len(self.changes)
-        request.reply(m.SnapshotReply(request.number, self.time_ms, int(is_paused), count))
-
 
 class Snapshots:
     """The snapshots that clients hold on this node."""
@@ -92,8 +88,11 @@ class Snapshots:
         """
         return {
             m.TakeSnapshot: self._take,
+            m.TakeMarkedSnapshot: self._take,
             m.KeepSnapshot: self._keep,
-            **self._backlog.as_slow({m.ReadSnapshot: self._read, m.ListChanges: self._list_changes}),
+            **self._backlog.as_slow(
+                {m.ReadSnapshot: self._read, m.LookUpRows: self._read, m.ListChanges: self._list_changes}
+            ),
         }
 
     def tick(self, now_s: float) -> None:
@@ -126,21 +125,26 @@ class Snapshots:
             limit = m.SNAPSHOT_PAUSE_MS_MAX
             request.fail(codes.INVALID_REQUEST, f"a pause must last 1 to {limit} ms, got {message.pause_ms} ms")
             return
+        is_marked = isinstance(message, m.TakeMarkedSnapshot)
         for earlier in list(self._leases):
             # A follower checks an earlier snapshot while it takes further ones.
-            if earlier.link is request.link and (not message.mark or earlier.number == message.number):
+            if earlier.link is request.link and (not is_marked or earlier.number == message.number):
                 self._close(earlier)
         if obstacle := self._obstacle(message.epoch):
             request.fail(codes.OVERLOADED, obstacle)
             return
         ends_s = self._clock.monotonic_s() + m.SNAPSHOT_LEASE_S
         lease = _Lease(request.link, message.number, self._engine.snapshot(), self._clock.wall_ms(), ends_s)
-        if message.mark:
-            lease.changes = self._changed.on_snapshot(request.link, message.mark, message.since)
         self._leases.append(lease)
         self._engine.groups.pause()
         lease.pause = self._timers.call_later(message.pause_ms / 1000, partial(self._resume, lease))
-        lease.reply(request, is_paused=True)
+        if isinstance(message, m.TakeMarkedSnapshot):
+            changes = self._changed.on_snapshot(request.link, message.mark, message.since)
+            lease.changes = changes
+            count = m.CHANGES_UNKNOWN if changes is None else len(changes)
+            request.reply(m.MarkedSnapshotReply(request.number, lease.time_ms, 1, count))
+        else:
+            request.reply(m.SnapshotReply(request.number, lease.time_ms, 1))
 
     def _obstacle(self, epoch: int) -> str:
         """Return why no snapshot can be taken now, or ""."""
@@ -170,7 +174,7 @@ class Snapshots:
         self._resume(lease)
         if not message.keep:
             self._close(lease)
-        lease.reply(request, is_paused=was_paused)
+        request.reply(m.SnapshotReply(request.number, lease.time_ms, int(was_paused)))
 
     def _note_backup(self, request: Request) -> None:
         self.last_backup_ms = self._clock.wall_ms()
@@ -185,17 +189,17 @@ class Snapshots:
             self._engine.put_meta(_LAST_POINT, self.last_point_ms.to_bytes(8, "big"), sync=False, callback=None)
         request.reply(m.SnapshotReply(request.number, self.last_point_ms, 0))
 
-    def _read(self, request: Request, message: m.ReadSnapshot) -> None:
+    def _read(self, request: Request, message: m.ReadSnapshot | m.LookUpRows) -> None:
         if (lease := self._renewed(request, message.snapshot)) is None:
             return
-        rows_max = min(max(1, message.limit), PAGE_ROWS_MAX)
-        if len(message.keys) > PAGE_ROWS_MAX:
+        if isinstance(message, m.LookUpRows) and len(message.keys) > PAGE_ROWS_MAX:
             request.fail(codes.INVALID_REQUEST, f"a page has at most {PAGE_ROWS_MAX} keys, got {len(message.keys)}")
             return
         try:
-            if message.keys:
+            if isinstance(message, m.LookUpRows):
                 states, more = lease.snapshot.lookup([key for key in message.keys if key < RING_PREFIX], _PAGE_BYTES)
             else:
+                rows_max = min(max(1, message.limit), PAGE_ROWS_MAX)
                 states, more = lease.snapshot.page(message.start, min(message.end, RING_PREFIX), rows_max, _PAGE_BYTES)
         except SnapshotLost as error:
             _log.warning("closing the snapshot of a backup, because %s; check the disk, and back up again", error)

@@ -39,7 +39,9 @@ REQUESTS = [
     m.TakeSnapshot(1, 1, 70),
     m.KeepSnapshot(1, 1, 1),
     m.ReadSnapshot(1, 1, b"", b"\xff", 10),
+    m.TakeMarkedSnapshot(1, 1, 70, 1, 0),
     m.ListChanges(1, 1, 0),
+    m.LookUpRows(1, 1, [b"key"]),
     m.ChangeMembership(1, "leave", "n1", "", 0, b""),
     m.Status(1),
 ]
@@ -49,7 +51,9 @@ ADMINS = {
     m.TakeSnapshot,
     m.KeepSnapshot,
     m.ReadSnapshot,
+    m.TakeMarkedSnapshot,
     m.ListChanges,
+    m.LookUpRows,
     m.CompactionRequest,
     m.AntiEntropyRequest,
     m.ChangeMembership,
@@ -67,7 +71,8 @@ def error_code(world: World, user: User | None, request: Any) -> str:
 def test_the_backup_permission_allows_only_snapshots(request_: Any) -> None:
     """S16."""
     is_denied = error_code(World(), make_user("cron", [("backup", "", "")]), request_) == codes.DENIED
-    assert is_denied != (type(request_) in (m.TakeSnapshot, m.KeepSnapshot, m.ReadSnapshot, m.ListChanges, m.Status))
+    allowed = m.TakeSnapshot | m.KeepSnapshot | m.ReadSnapshot | m.ListChanges | m.LookUpRows | m.Status
+    assert is_denied != isinstance(request_, allowed)
 
 
 def test_the_sample_requests_cover_every_request_type() -> None:

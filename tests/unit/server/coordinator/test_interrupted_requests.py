@@ -108,7 +108,8 @@ NEVER_PLACED = {
     m.Status, m.AntiEntropyRequest, m.CompactionRequest, m.UsageRequest, m.ChangeMembership, m.RecordRestore,
     m.CancelWatch,
     # For these, the client asks every replica itself, and names its ring.
-    m.TakeSnapshot, m.KeepSnapshot, m.ReadSnapshot, m.ListChanges, m.WatchPrefix, m.ReadVersions,
+    m.TakeSnapshot, m.KeepSnapshot, m.ReadSnapshot, m.TakeMarkedSnapshot, m.ListChanges, m.LookUpRows,
+    m.WatchPrefix, m.ReadVersions,
 }  # fmt: skip
 
 
