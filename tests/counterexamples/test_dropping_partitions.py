@@ -207,6 +207,20 @@ def a_leaving_replica_transfers_its_writes_after_a_crash() -> None:
     claim(b"v" in (read_local(world, a), read_local(world, b)), "a write was lost")
 
 
+def test_a_restart_resumes_the_cleanup_of_a_later_change_too() -> None:
+    world, a, b, c = write_at_leaving_replica()
+    world.hosts[c].node.engine.put_meta("left", (1).to_bytes(8, "big"), sync=True, callback=None)  # an earlier cleanup
+    hints = catch(world, m.Hints, source=c)
+    world.adopt(world.membership, c)
+    world.run(0.1)
+    world.crash(c)
+    hints.stop()
+    world.restart(c)
+    world.run(1.0)
+    assert not world.register(c, "k").latest.overlay
+    assert b"v" in (read_local(world, a), read_local(world, b))
+
+
 def a_leaving_replica_waits_for_its_disk() -> None:
     """J6: the new ring reaches the disk before the write does, and the write is acknowledged afterwards."""
     world, a, b, c, d = four()

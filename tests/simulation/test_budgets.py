@@ -289,3 +289,14 @@ async def test_the_purge_of_a_cache_is_not_held_to_the_rate_of_repair(world):
         await kv.store("cache").put_many({f"k{key}": VALUE[:100] for key in range(60)}, w=1)
     await asyncio.sleep(8)
     assert max(host.node.usage.of("cache").tombstones for host in world.hosts) <= 1
+
+
+@cluster()
+async def test_a_store_that_is_changed_to_refuse_evicts_no_more(world):
+    async with kvclient.connect(world.addresses) as kv:
+        cache = kv.store("cache")
+        await fill(cache, range(5))
+        await apply(kv, config(when_full="refuse"))
+        with pytest.raises(StoreFull):
+            await fill(cache, range(5, 40))
+        assert {f"k{key}" for key in range(5)} <= await present(cache)

@@ -160,3 +160,12 @@ def test_a_hinted_write_older_than_gc_grace_is_dropped() -> None:
     settle(world, 0.5)
     assert world.hosts[outsider].node.stats()["hints"] == 0
     assert read_local(world, world.owners("k")[0]) is None
+
+
+def test_the_short_gc_grace_of_another_store_drops_no_hint() -> None:
+    world, outsider, owners = four(other_stores=(StoreConfig("brief", gc_grace_s=2),))
+    with isolated(world, outsider):
+        written(world, outsider, b"v")
+        world.run(3.0)
+    settle(world, 0.5)
+    assert read_local(world, owners[0]) == b"v"
