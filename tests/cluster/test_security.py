@@ -534,11 +534,11 @@ loop.run_until_complete((lock := kv.lock("left-open", ttl=600)).acquire())
 """
 
 
-def test_a_client_with_tls_that_is_left_open_ends_quietly_and_releases_its_lock(guarded: RealCluster) -> None:
+def test_a_client_with_tls_that_is_left_open_ends_quietly_and_keeps_its_lock(guarded: RealCluster) -> None:
     """R228"""
     credentials = credentials_for(guarded.config, "admin")
     program = LEFT_OPEN.format(addresses=guarded.addresses, credentials=credentials)
     ended = subprocess.run([sys.executable, "-X", "dev", "-c", program], capture_output=True, text=True, timeout=120)
     assert (ended.returncode, ended.stderr) == (0, "")
     with kvclient.sync.connect(guarded.addresses, **credentials, timeout=30) as kv:
-        assert kv.get("left-open", consistency="strong") is None
+        assert kv.get("left-open", consistency="strong").value["token"] > 0
