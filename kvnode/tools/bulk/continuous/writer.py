@@ -232,7 +232,7 @@ class Draft:
         page = {store: items for store, items in page.items() if self._scope.follows(store)}
         records = layout.encode_page(page)
         hashes = {name: layout.hash_of(record) for name, record in records.items()}
-        with _writing(self._path):
+        with self._changing():
             stored = self._live(list(records))
             unchanged = {name: slot for name, _, found, slot in stored if found == hashes[name]}
             self._end([row for row in stored if row[0] not in unchanged])
@@ -250,7 +250,7 @@ class Draft:
 
     def delete(self, keys: Iterable[tuple[str, str]]) -> None:
         """Record that these pairs of a store and a key are absent. Those that were absent already are ignored."""
-        with _writing(self._path):
+        with self._changing():
             rows = self._live(list({layout.name_of(store, key) for store, key in keys}))
             self._end(rows)
         self.changed += len(rows)
@@ -258,14 +258,14 @@ class Draft:
     def expire(self, time_ms: int) -> None:
         """Remove the keys that have expired by `time_ms`. This writer must have committed a whole draft before."""
         query = "SELECT live.* FROM expiring CROSS JOIN live USING (name) WHERE expires_ms <= ? LIMIT ?"
-        with _writing(self._path):
+        with self._changing():
             while rows := self._db.execute(query, (time_ms, _NAMES_MAX)).fetchall():
                 self._end(rows)
                 self.changed += len(rows)
 
     def commit(self, time_ms: int, interval_ms: int) -> Point:
         """Make the point durable, and return it. `Point` describes the arguments."""
-        with _writing(self._path):
+        with self._changing():
             if self.is_whole and self._keys != self._given:
                 self._delete_unseen()
             if self.is_whole and self._keys != self._given:
@@ -277,6 +277,15 @@ class Draft:
             self._db.execute("COMMIT")
         self.committed = new
         return new
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        # SQLite rolls back by itself on a full or failing disk, and would then commit each further statement alone.
+        # The tasks that read the other pages may still call before they are cancelled.
+        if not self._db.in_transaction:
+            raise CannotWrite(f"cannot write {self._path}: the point was rolled back; check its disk and TMPDIR")
+        with _writing(self._path):
+            yield
 
     def _note_expiry(self, page: Page, slot_ids: dict[bytes, int]) -> None:
         rows = []

@@ -149,6 +149,57 @@ def test_a_full_disk_damages_no_point_and_the_writer_goes_on(path):
 
 
 @pytest.mark.parametrize(
+    "step",
+    [
+        lambda draft: draft.put(page({"a": 9})),
+        lambda draft: draft.delete([("default", "a")]),
+        lambda draft: draft.commit(START_MS + DAY_MS, INTERVAL_MS),
+    ],
+    ids=["put", "delete", "commit"],
+)
+def test_a_draft_that_a_full_disk_has_rolled_back_writes_nothing_more(path, step):
+    with writer.opened(path) as file, file.drafting(SCOPE, is_whole=False) as draft:
+        file.reader.db.execute("PRAGMA max_page_count = 20")
+        with pytest.raises(writer.CannotWrite, match="full"):
+            draft.put(page({"large": "x" * 500_000}))
+        with pytest.raises(writer.CannotWrite, match="rolled back"):
+            step(draft)
+        assert verify(file.reader).damage == ""
+    assert history(path) == STATES
+
+
+def test_a_commit_syncs_the_write_ahead_log(path):
+    with writer.opened(path) as file:
+        names = ("journal_mode", "synchronous", "fullfsync")
+        assert [file.reader.db.execute(f"PRAGMA {name}").fetchone()[0] for name in names] == ["wal", 2, 1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("during", ["commit", "checkpoint"])
+def test_a_power_cut_leaves_whole_points_and_the_writer_goes_on(path, tmp_path, during):
+    # Until the commit has synced the log, any block of the log may be lost.
+    # After that, a checkpoint copies the log into the file, and any block of the file may still be old.
+    new = {"a": 3, "large": "x" * 10_000}
+    before = path.read_bytes()
+    with writer.opened(path) as file:
+        add_point(file, new)
+        log = (tmp_path / "shop.db-wal").read_bytes()
+    after = path.read_bytes()
+    old, written = (b"", log) if during == "commit" else (before, after)
+    for start in range(0, len(written), 4096):
+        torn = bytearray(written)
+        torn[start : start + 4096] = old.ljust(len(written), b"\0")[start : start + 4096]
+        (copy := tmp_path / f"{start}.db").write_bytes(before if during == "commit" else torn)
+        (tmp_path / f"{start}.db-wal").write_bytes(torn if during == "commit" else log)
+        with writer.opened(copy) as file:
+            file.check()
+            add_point(file, {"b": 2})
+            assert verify(file.reader).damage == ""
+        is_durable = during == "checkpoint" or torn == log
+        assert history(copy) == [*STATES, *[new] * is_durable, {"b": 2}]
+
+
+@pytest.mark.parametrize(
     ("damage", "intact"),
     [
         ("UPDATE slots SET record = zeroblob(length(record)) WHERE id = 4", 2),
