@@ -17,6 +17,7 @@ from kvclient.internal import parse_seconds
 from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.admin.output import as_json as to_json
 from kvnode.tools.admin.output import echo, notice
+from kvnode.tools.admin.target import selected_url
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.follow import check_options, follow_options, run_follower
 from kvnode.tools.cli.import_ import import_
@@ -191,6 +192,7 @@ def backup(
     fixed_pace = None if is_adaptive else pace / 100
     if follow:
         run_follower(file, cluster, fixed_pace, **following)
+        return
     if wait_s is None:
         wait_s = _SNAPSHOT_WAIT_S if require_snapshot else 0
     work = partial(take, path=file, pace=fixed_pace, require_snapshot=require_snapshot, wait_s=wait_s)
@@ -310,7 +312,9 @@ def restore(
         raise click.UsageError(f"--at needs the file of `kvnode backup --follow`, and {file} is none; omit --at")
     if check:
         sys.exit(restoring.check(file, at, as_json=as_json))
-    cluster.timeout = tried_s = cluster.timeout or importer.TIMEOUT_S
+    url = selected_url(cluster.address, cluster.config, cluster.data_dir)
+    tried_s = cluster.timeout or (url.options if url else {}).get("timeout", importer.TIMEOUT_S)
+    cluster.default_timeout = tried_s
     job = importer.ImportJob(file, "default", True, tried_s, "strong", concurrency, False, progress, again=False)
     part = None if only is None else Part(only, prefix or "", overwrite, into)
     window = Window(since, until) if since or until else None

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
 
 from kvclient.internal import store_prefix
-from kvnode.tools.cli.options import ClusterOptions, Duration, specified
+from kvnode.tools.cli.options import ClusterOptions, Duration
 
 if TYPE_CHECKING:
     from kvclient import Connecting
@@ -94,8 +95,8 @@ def check_options(*, follow: bool, has_source: bool) -> None:
 def run_follower(
     file: Path, cluster: ClusterOptions, pace: float | None,
     *, every_s: float, keep_s: float | None, stores: Sequence[str], all_stores: bool,
-) -> NoReturn:  # fmt: skip
-    """Follow the cluster into `file`, until a signal or an error ends the command."""
+) -> None:  # fmt: skip
+    """Follow the cluster into `file`, until Ctrl-C or SIGTERM. Raises the errors of `Follower.run`."""
     import uvloop
 
     import kvclient
@@ -108,12 +109,15 @@ def run_follower(
     for store in stores:
         store_prefix(store)
     target = cluster.target
-    given = {**target.options, **specified(timeout=cluster.timeout, connect_timeout=cluster.timeout)}
+    given = cluster.client_options()
 
     def connect(members: Sequence[str]) -> Connecting:
         connecting: Connecting = kvclient.connect(list(dict.fromkeys([*target.address_texts, *members])), **given)
         return connecting.once()
 
     job = Job(every_s, keep_s, stores if stores or all_stores else None, target.cluster)
-    with writer.opened(file) as opened:
-        uvloop.run(Follower(opened, job, Increments(opened, pace)).run(connect))
+    try:
+        with writer.opened(file) as opened:
+            uvloop.run(Follower(opened, job, Increments(opened, pace)).run(connect))
+    except KeyboardInterrupt:
+        logging.getLogger("kvnode.follower").info("stopped")

@@ -95,11 +95,18 @@ class ClusterOptions:
     data_dir: Path | None
     store: str = ""
     timeout: float | None = None
+    default_timeout: float | None = None
+    """The command's own default, which the options of the cluster's URL override."""
 
     @cached_property
     def target(self) -> target.Target:
         """The selected cluster. Raises InvalidRequest, ConfigError or LocalError."""
         return target.find(self.address, self.config, self.data_dir)
+
+    def client_options(self) -> dict[str, Any]:
+        """Return the keyword arguments of `kvclient.connect` that the URL and the timeout give."""
+        defaults = specified(timeout=self.default_timeout, connect_timeout=self.default_timeout)
+        return {**defaults, **self.target.options, **specified(timeout=self.timeout, connect_timeout=self.timeout)}
 
     def use(self, work: Callable[[Store], Awaitable[T]], *, writes: bool = False, wait_s: float | None = 0) -> T:
         """Connect, run `work` on the selected store, disconnect, and return the result.
@@ -123,7 +130,7 @@ class ClusterOptions:
 
         async def connected() -> T:
             where = self.target
-            given = {**where.options, **specified(timeout=self.timeout, connect_timeout=self.timeout)}
+            given = self.client_options()
             if wait_s:
                 given["connect_timeout"] = min(wait_s, _WAIT_S_MAX)
             connecting: kvclient.Connecting = kvclient.connect(where.address_texts, cluster=where.cluster, **given)

@@ -1,10 +1,15 @@
-"""`kvnode backup` refuses the options that it would ignore, and a `--keep` that would erase points by mistake."""
+"""`kvnode backup` refuses the options that it would ignore or that erase points by mistake, and ends at a signal."""
 
 from __future__ import annotations
+
+import asyncio
+import signal
 
 import pytest
 from click.testing import CliRunner
 
+from kvnode.tools.bulk.continuous.follower import Follower
+from kvnode.tools.cli import termination
 from kvnode.tools.cli.bulk import backup
 
 
@@ -30,3 +35,15 @@ def test_a_wrong_option_is_refused_before_a_file_is_created(tmp_path, monkeypatc
     result = CliRunner().invoke(backup, ["shop.db", *options.split()])
     assert (result.exit_code, error in result.output) == (2, True), result.output
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_signal_is_the_ordinary_end_of_a_follower(tmp_path, monkeypatch):
+    async def interrupted(*_):
+        termination.interrupt(signal.SIGTERM, None)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("kvnode.util.logs.configure", lambda *_, **__: None)
+    monkeypatch.setattr(Follower, "run", interrupted)
+    result = CliRunner().invoke(backup, [str(tmp_path / "shop.db"), "--follow", "--address", "127.0.0.1:1"])
+    assert (result.exit_code, result.output) == (0, "")
+    assert sorted(each.name for each in tmp_path.iterdir()) == ["shop.db", "shop.db-lock"]
