@@ -17,7 +17,7 @@ from simulation.small import CONFIG, inside, put, serving
 from support.continuous_files import history
 
 import kvclient
-from kvclient.errors import AccessDenied
+from kvclient.errors import AccessDenied, ConfigError
 from kvnode.config import StoreConfig
 from kvnode.core.acl import make_user
 from kvnode.server import messages as m
@@ -28,7 +28,7 @@ from kvnode.tools.bulk.continuous import reader, writer
 from kvnode.tools.bulk.continuous.follower import Follower, Job
 from kvnode.tools.bulk.continuous.identity import OtherCluster
 from kvnode.tools.bulk.continuous.increments import Increments
-from kvnode.tools.bulk.continuous.source import WholeSnapshots
+from kvnode.tools.bulk.continuous.verification import verify
 
 pytestmark = pytest.mark.slow
 
@@ -50,12 +50,12 @@ def log(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @asynccontextmanager
 async def following(
-    world: SimWorld, path: Path, job: Job = EVERY_SECOND, source: Any = None
+    world: SimWorld, path: Path, job: Job = EVERY_SECOND, source: type[Increments] = Increments
 ) -> AsyncIterator[writer.Writer]:
     """Run a follower during the block. An error that has stopped it is raised at the end."""
     seeds = world.addresses.split(",")[:3]
     with writer.opened(path) as file:
-        follower = Follower(file, job, source or Increments(file, 1.0))
+        follower = Follower(file, job, source(file, 1.0))
         task = asyncio.create_task(follower.run(lambda members: kvclient.connect([*seeds, *members]).once()))
         try:
             yield file
@@ -134,7 +134,7 @@ async def test_it_waits_out_an_outage_and_erases_no_point_for_it(world: SimWorld
 
 @inside(serving)
 async def test_a_snapshot_that_is_lost_while_it_is_read_becomes_no_point(world: SimWorld, path: Path) -> None:
-    class Losing(WholeSnapshots):
+    class Losing(Increments):
         async def read(self, *arguments: Any) -> Any:
             world.crash(0)
             world.crash(1)
@@ -142,7 +142,7 @@ async def test_a_snapshot_that_is_lost_while_it_is_read_becomes_no_point(world: 
 
     await put(world, "a", 1)
     await follow_for(world, path, 0.9)
-    async with following(world, path, source=Losing(1.0)):
+    async with following(world, path, source=Losing):
         await asyncio.sleep(20)
     assert history(path) == [{"a": 1}]
 
@@ -238,13 +238,46 @@ async def test_it_goes_on_once_its_disk_has_room(world: SimWorld, path: Path, lo
 
 
 @inside(serving)
+async def test_pages_that_arrive_after_the_disk_has_filled_change_nothing(world: SimWorld, path: Path) -> None:
+    # The pages of several partitions arrive together, as they do while the follower is busy.
+    # One fills the disk, and SQLite rolls the draft back. The others fit, and run before their tasks are cancelled.
+    class Busy(Increments):
+        async def read(self, kv: kvclient.Kv, taken: Any, begin: Any) -> Any:
+            read = taken.read
+            wake_up = asyncio.create_task(asyncio.sleep(0))
+
+            async def read_together(*arguments: Any) -> Any:
+                nonlocal wake_up
+                pages = await read(*arguments)
+                if wake_up.done():
+                    wake_up = asyncio.create_task(asyncio.sleep(0.05))
+                await wake_up
+                return pages
+
+            taken.read = read_together
+            return await super().read(kv, taken, begin)
+
+    keys = [f"key/{number}" for number in range(100)]
+    async with kvclient.connect(world.addresses) as kv:
+        await kv.put_many(dict.fromkeys(keys, 1), raise_errors=True)
+        await follow_for(world, path, 0.9)
+        await kv.put_many(dict.fromkeys(keys, 2) | {"large": "x" * 200_000}, raise_errors=True)
+    async with following(world, path, source=Busy) as file:
+        file.reader.db.execute("PRAGMA max_page_count = 40")
+        await asyncio.sleep(3)
+    with reader.opened(path) as file:
+        assert verify(file).damage == ""
+    assert history(path) == [dict.fromkeys(keys, 1)]
+
+
+@inside(serving)
 async def test_the_permission_backup_suffices_and_is_needed(world: SimWorld, path: Path) -> None:
     def grant(permission: str) -> None:
         for link in (link for host in world.hosts for link in host.node.listener.clients):
             link.user = make_user("follower", [(permission, "", "")])
 
     async def scenario() -> None:
-        async with following(world, path, Job(1, stores=["default"]), WholeSnapshots(None)):
+        async with following(world, path, Job(1, stores=["default"])):
             await asyncio.sleep(0.9)
             grant("backup")
             await asyncio.sleep(3)
@@ -254,6 +287,27 @@ async def test_the_permission_backup_suffices_and_is_needed(world: SimWorld, pat
     with pytest.raises(AccessDenied):
         await scenario()
     assert len(history(path)) == 4
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("is_running", [False, True])
+@inside(serving)
+async def test_it_stops_if_a_node_denies_its_credentials_and_no_other_accepts_them(
+    world: SimWorld, path: Path, monkeypatch: pytest.MonkeyPatch, is_running: bool
+) -> None:
+    async def scenario() -> None:
+        async with following(world, path):
+            if is_running:
+                await asyncio.sleep(0.9)
+            world.crash(0)
+            for host in world.hosts[1:]:
+                monkeypatch.setattr(host.node.authenticator, "authenticate", lambda *_: "the token is wrong")
+                world.network.reset(MAIN, host.name)
+            await asyncio.sleep(10)
+
+    with pytest.raises(ConfigError, match=r"the token is wrong.*KVNODE_TOKEN_FILE"):
+        await scenario()
+    assert len(history(path)) == is_running
 
 
 @pytest.mark.parametrize(("round_trip_ms", "interval_s"), [(1, 1), (50, 5), (100, 10)])
@@ -277,7 +331,7 @@ async def test_it_backs_off_while_a_node_keeps_copying_its_database(
 ) -> None:
     copies = 0
 
-    class Slow(WholeSnapshots):
+    class Slow(Increments):
         async def read(self, *arguments: Any) -> Any:
             nonlocal copies
             copies = min(copies + 1, 2)
@@ -285,7 +339,7 @@ async def test_it_backs_off_while_a_node_keeps_copying_its_database(
             return await super().read(*arguments)
 
     monkeypatch.setattr(world.hosts[1].engine, "footprint", lambda: Footprint(snapshot_copies=copies))
-    async with following(world, path, Job(10), Slow(1.0)):
+    async with following(world, path, Job(10), Slow):
         await asyncio.sleep(112)
     assert intervals_s(path) == pytest.approx([10, 80, 10], rel=0.05)
     assert any("makes n2 copy the SQLite database" in line for line in log)

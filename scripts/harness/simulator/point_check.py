@@ -16,7 +16,7 @@ from kvnode.tools.bulk.continuous import writer
 from kvnode.tools.bulk.continuous.comparison import Comparison
 from kvnode.tools.bulk.continuous.increments import Increments
 from kvnode.tools.bulk.continuous.point import Scope
-from kvnode.tools.bulk.continuous.source import read_whole
+from kvnode.tools.bulk.continuous.whole_read import read_whole
 from scripts.harness.simulator.scenario import Action, Scenario
 from scripts.harness.simulator.violation import fail_check
 

@@ -6,12 +6,13 @@ import asyncio
 import os
 from collections.abc import Callable
 
-from kvclient.errors import ConfigError, NotConnected
+from kvclient.errors import AccessDenied, ConfigError, NotConnected
 from kvclient.net.addressing.addresses import Address
 from kvclient.net.addressing.credentials import Credentials
 from kvclient.net.addressing.happy_eyeballs import race
 from kvclient.net.addressing.resolver import ResolveError, resolve
 from kvclient.net.connections.connection import NodeConnection
+from kvclient.wire import codes
 
 
 async def dial(
@@ -20,7 +21,7 @@ async def dial(
     """Connect, perform the handshake, and return the connection; `link.welcomed` holds the node's WELCOME fields.
 
     The name lookup and the connection may each take `timeout_s`. Raises NotConnected with the reason. Its `retryable`
-    is True if the failure may be temporary.
+    is True if the failure may be temporary. Its cause is AccessDenied if the node has rejected the credentials.
     """
     try:
         hosts = await resolve(address.host, timeout_s)
@@ -60,6 +61,8 @@ async def handshake(
             return link
         unusable = NotConnected(f"{address} is not a usable node: {link.lost.result()}")
         unusable.retryable = not link.is_refused
+        if link.goodbye_code == codes.DENIED:
+            raise unusable from AccessDenied(str(unusable))
         raise unusable
     except ConfigError as error:  # a certificate file may be in the middle of being replaced
         raise NotConnected(str(error)) from error

@@ -4,7 +4,7 @@
 also while the follower writes. `verification` checks the whole file, and `comparison` checks one point against a
 snapshot. `choice` selects the point for `--at`, `overview` describes the file, and `history` lists a key's changes.
 
-Start with `follower`, the command's loop. It reads each snapshot through a `source`, stays with one cluster by its
-`identity`, and backs off as its `schedule` says, for which `copies` asks the nodes. The source is `increments`,
-which reads only the keys that have changed.
+Start with `follower`, the command's loop. It stays with one cluster by its `identity`, and backs off as its `schedule`
+says, for which `copies` asks the nodes. `increments` reads the keys of a snapshot that have changed, and falls back to
+`whole_read`.
 """

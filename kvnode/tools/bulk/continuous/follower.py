@@ -2,7 +2,7 @@
 
 A failed attempt writes nothing. The follower says why and tries again, for as long as it runs, if the nodes are down,
 the ring is changing or the disk is full. It stops only for what an operator must correct: another cluster, a damaged
-file, or a missing permission.
+file, wrong credentials or a missing permission.
 
 The file is written on the event loop. A commit therefore never overlaps a snapshot's pause, which it would prolong.
 """
@@ -18,7 +18,7 @@ from typing import NamedTuple, NoReturn
 
 import msgspec
 
-from kvclient import Kv, NotConnected
+from kvclient import AccessDenied, ConfigError, Kv, NotConnected
 from kvclient.internal import Partitions
 from kvnode.tools.admin import output
 from kvnode.tools.admin.advice import warn_if_unknown_store
@@ -27,9 +27,9 @@ from kvnode.tools.bulk.backup.declare import current_settings
 from kvnode.tools.bulk.backup.snapshot import NoSnapshot
 from kvnode.tools.bulk.continuous.copies import CopyCounts
 from kvnode.tools.bulk.continuous.identity import Identity
+from kvnode.tools.bulk.continuous.increments import Increments
 from kvnode.tools.bulk.continuous.point import Point, Scope
 from kvnode.tools.bulk.continuous.schedule import Cost, Schedule
-from kvnode.tools.bulk.continuous.source import Source
 from kvnode.tools.bulk.continuous.writer import CannotWrite, Draft, Writer
 
 KEEP_S = 7 * 86_400.0
@@ -83,7 +83,7 @@ class _Warning:
 class Follower:
     """Keeps one continuous backup up to date."""
 
-    def __init__(self, file: Writer, job: Job, source: Source) -> None:
+    def __init__(self, file: Writer, job: Job, source: Increments) -> None:
         """Raises `Damaged` if the file cannot be continued."""
         file.check()
         saved = file.recall(_OPTIONS, Options) or Options()
@@ -115,6 +115,11 @@ class Follower:
                         await self._follow(kv)
                     members = list(map(str, Partitions(kv).table.addresses))
             except NotConnected as error:
+                if isinstance(error.__cause__, AccessDenied):
+                    raise ConfigError(
+                        f"the cluster does not admit the follower ({error.__cause__}); correct its credentials, such as"
+                        " KVNODE_TOKEN_FILE, and start it again"
+                    ) from error
                 self._note_failure(error)
                 await asyncio.sleep(self._schedule.retry_s)
 

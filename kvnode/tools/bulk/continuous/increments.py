@@ -1,4 +1,4 @@
-"""The follower's `Source`: a point is the previous point, with the keys that have changed since (R263).
+"""Read a snapshot into the next point, which is the previous point with the keys that have changed since (R263).
 
 Such a point must equal the whole read of its snapshot. In any doubt, the whole snapshot is read instead. Once in
 `AUDIT_S`, it is read as well, while further points are taken. If the two differ, the follower reads every later
@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from kvclient import Kv, KvError
 from kvclient.wire.client_messages import CHANGES_UNKNOWN
@@ -21,7 +21,7 @@ from kvnode.tools.bulk.backup.snapshot import ClusterSnapshot, Marks, NoSnapshot
 from kvnode.tools.bulk.backup.snapshot_merge import Items
 from kvnode.tools.bulk.continuous.comparison import Comparison
 from kvnode.tools.bulk.continuous.point import Point
-from kvnode.tools.bulk.continuous.source import Begin, read_whole
+from kvnode.tools.bulk.continuous.whole_read import read_whole
 from kvnode.tools.bulk.continuous.writer import Draft, Writer
 
 AUDIT_S = 3600.0
@@ -29,6 +29,13 @@ AUDIT_S = 3600.0
 AUDIT_RETRY_S = 600.0
 
 _log = logging.getLogger("kvnode.follower")
+
+
+class Begin(Protocol):
+    """Starts the draft of the next point, and discards any earlier one. See `Writer.drafting`."""
+
+    def __call__(self, *, is_whole: bool) -> Draft:
+        """Return the new draft."""
 
 
 class _Base(NamedTuple):
@@ -67,7 +74,7 @@ class Increments:
     async def taken(
         self, kv: Kv, round_trip_s: float, on_pause: Callable[[float], None]
     ) -> AsyncIterator[ClusterSnapshot]:
-        """See `Source.taken`."""
+        """Take the next snapshot, as `snapshot.taken` does."""
         self._release()
         self._marks.since = self._base.mark if self._base else 0
         self._no_pause.clear()
@@ -79,7 +86,7 @@ class Increments:
             self._no_pause.set()
 
     async def read(self, kv: Kv, taken: ClusterSnapshot, begin: Begin) -> Draft:
-        """See `Source.read`."""
+        """Return a draft that equals the snapshot. Raises NoSnapshot, AccessDenied and the errors of a draft."""
         if self._difference:
             _log.error("%s", self._difference)
         base = self._base
@@ -101,7 +108,7 @@ class Increments:
         return await self._read_whole(kv, taken, begin(is_whole=True))
 
     def note_stored(self, point: Point) -> None:
-        """See `Source.note_stored`."""
+        """Note that the draft of the latest `read` has become `point`. Without this call, it was discarded."""
         self._base = self._drafted
         self._has_failed = False
         if self._held is not None:
@@ -111,7 +118,7 @@ class Increments:
             self._audit.add_done_callback(lambda _: held.close())
 
     def close(self) -> None:
-        """See `Source.close`."""
+        """End any work in the background, because the client is about to be closed. Another client may follow."""
         self._release()
         if self._audit is not None:
             self._audit.cancel()
