@@ -35,8 +35,16 @@ def select(file: Reader, at: At | None) -> Point:
         return point
     time_ms = (at.time - EPOCH) // MS
     before = file.at_or_before(time_ms)
-    if before is not None and time_ms <= before.reach_ms:
+    if before is not None and before.time_ms == time_ms:
         return before
+    found = file.standing_for(time_ms)
+    if len(found) == 1:
+        return found[0]
+    if found:  # their instants are close, but any number of writes may lie between them
+        raise InvalidRequest(
+            f"the cluster's clock has gone back, so --at {at.text} fits several points of {file.path}, which were taken"
+            f" in this order: {' and '.join(each.describe() for each in found)}; pass the time of one to --at"
+        )
     after = file.after(time_ms)
     if before is None:
         nearest = f"its first point is at {(after or newest(file)).describe()}"

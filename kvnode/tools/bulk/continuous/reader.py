@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import sys
 from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager
+from itertools import pairwise
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -86,6 +88,18 @@ class Reader:
     def at_or_before(self, time_ms: int) -> Point | None:
         """Return the point with the latest instant up to `time_ms`, however old, or None. See `Point.reach_ms`."""
         return self._one("WHERE time_ms <= ? ORDER BY time_ms DESC, number DESC", time_ms)
+
+    def standing_for(self, time_ms: int) -> list[Point]:
+        """Return the last point up to `time_ms` that can stand for it, for each time that the clock has passed it."""
+        query = """
+            SELECT later.number FROM points AS later JOIN points AS earlier ON earlier.number = later.number - 1
+            WHERE later.time_ms < earlier.time_ms ORDER BY 1
+        """
+        with layout.reading(self.path):
+            steps_back = [number for (number,) in self.db.execute(query)]
+        clause = "WHERE number >= ? AND number < ? AND time_ms <= ? ORDER BY number DESC"
+        found = (self._one(clause, *run, time_ms) for run in pairwise([0, *steps_back, sys.maxsize]))
+        return [each for each in found if each is not None and time_ms <= each.reach_ms]
 
     def after(self, time_ms: int) -> Point | None:
         """Return the point with the earliest instant after `time_ms`, or None."""

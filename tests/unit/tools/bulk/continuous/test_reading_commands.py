@@ -66,6 +66,19 @@ def test_a_time_selects_the_last_point_at_or_before_it(path: Path, after_ms: int
     assert selected(path, START_MS + after_ms) == point
 
 
+def test_a_time_that_the_clock_has_shown_twice_is_refused(path: Path) -> None:
+    # The last point of the fixture came from a clock that was an hour ahead. The corrected clock reaches it again.
+    times_ms = [START_MS + 10 * INTERVAL_MS, START_MS + HOUR_MS - 3000, START_MS + HOUR_MS + 7000]
+    with writer.opened(path) as file:
+        for time_ms in times_ms:
+            add_point(file, {}, time_ms)
+    with pytest.raises(InvalidRequest, match=f"clock has gone back.*{LAST} and {text(times_ms[1])}"):
+        selected(path, TIMES_MS[-1] + 1000)
+    for time_ms in (*TIMES_MS, *times_ms):
+        assert selected(path, time_ms) == text(time_ms)
+    assert [selected(path, time_ms + 1) for time_ms in (START_MS, times_ms[0])] == [FIRST, text(times_ms[0])]
+
+
 @pytest.mark.parametrize(("after_ms", "nearest"), [(-1, FIRST), (80_001, f"{THIRD} and {LAST}"), (2 * HOUR_MS, LAST)])
 def test_a_time_without_a_recent_point_is_refused_with_the_nearest_ones(
     path: Path, after_ms: int, nearest: str
