@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from kvnode.server.coordinator.budget import recency
 from kvnode.server.coordinator.strong import promise_cache
-from kvnode.server.replica import digest_cache
+from kvnode.server.replica import digest_cache, scan_cache
 
 RETURNED: Final[dict[str, str]] = {
     # background work
@@ -95,6 +95,8 @@ BALANCED: Final[dict[str, Callable[[Any], int]]] = {
     "Registers._total_bytes": lambda it: sum(register.size_bytes for register in it._cache.values()),
     "Probation._size_bytes": lambda it: sum(register.size_bytes for register in it._registers.values()),
     "DigestCache.size_bytes": lambda it: sum(digest_cache._entry_bytes(*entry) for entry in it._digests.items()),
+    "ScanCache.size_bytes": lambda it: sum(scan_cache._entry_bytes(*entry) for entry in it._bodies.items()),
+    "NameCache.size_bytes": lambda it: sum(run.size_bytes for run in it._runs),
     "Deltas._size_bytes": lambda it: sum(len(each.encoded) for each in it.held.values()),
     "Gaps.count": lambda it: sum(map(len, it.partitions.values())),
 }
