@@ -4,7 +4,8 @@ A scan of a key that is here costs one lookup in a dictionary, instead of a read
 
 A value enters only when scans load it for the second time within a while, as with the doorkeeper of TinyLFU. A scan
 that passes over a store once therefore displaces nothing. The memory is part of `register_bytes_max`. A new value takes
-it from the least used registers, and new registers take it back from the oldest values.
+it from the least used registers, and new registers take it back from the oldest values. While few scans
+find their values here, a `FillBudget` lets only a sample of the loaded rows reach the doorkeeper.
 
 Invariant: a key has a value here only while its row cannot change. `Registers` calls `forget` whenever a key gets a
 register, which every write needs, and when it drops a row. Bulk repair inserts only keys that have no row.
@@ -19,6 +20,7 @@ from typing import Final
 from crc32c import crc32c
 
 from kvclient.wire.values import BODY_HEADER_BYTES, TAG_JSON
+from kvnode.core.fill_budget import FillBudget
 from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import visible_body
@@ -44,16 +46,20 @@ class ScanCache:
         self._bodies: dict[bytes, bytes] = {}
         self._loaded: array[int] = array("H")
         """The doorkeeper: a hash table with fingerprints of recently loaded keys. A new one overwrites an old one."""
+        self._budget = FillBudget(bytes_max // _BYTES_PER_SLOT)
         self._owed_bytes = 0
         """The size of the registers that were evicted for other registers, since the last eviction here."""
 
     def get(self, key: bytes) -> bytes:
         """Return the encoded value of `key`, or empty bytes if it is not cached."""
-        return self._bodies.get(key, b"") if self.size_bytes else b""
+        body = self._bodies.get(key, b"") if self.size_bytes else b""
+        if body:
+            self._budget.on_hits(1)
+        return body
 
     def offer(self, key: bytes, row: KeyState) -> bool:
         """Note that a scan has loaded the durable `row` of a key that is not cached. Return whether it is now."""
-        if not self._was_loaded(key) or not (body := _cacheable_body(row)):
+        if not self._budget.on_misses(1) or not self._was_loaded(key) or not (body := _cacheable_body(row)):
             return False
         self._bodies[key] = body
         self.size_bytes += _entry_bytes(key, body)
@@ -64,7 +70,8 @@ class ScanCache:
 
     def forget(self, key: bytes) -> None:
         """Remove the value of `key`, if it is cached."""
-        if body := self.get(key):
+        body = self._bodies.get(key, b"") if self.size_bytes else b""
+        if body:
             del self._bodies[key]
             self.size_bytes -= _entry_bytes(key, body)
 

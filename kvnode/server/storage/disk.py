@@ -29,6 +29,7 @@ from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.group_commit import Callback
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress, open_log
+from kvnode.server.storage.name_cache import name_cache_bytes
 from kvnode.server.storage.sizes import fit_to_disk
 from kvnode.server.storage.snapshot import Snapshot
 from kvnode.server.storage.space import SpaceMonitor
@@ -77,7 +78,7 @@ class DiskEngine:
         self._flusher = Worker("kvnode-flush", loop)
         self._rows = LoggedRows(
             log, database, loop, self._syncer, self._flusher, self._on_failure, save_progress,
-            name_cache_bytes=limits.register_bytes_max // 8,
+            name_cache_bytes(limits),
         )  # fmt: skip
         self.groups = groups = self._rows.groups
         self.space = SpaceMonitor(path, limits, groups, database)

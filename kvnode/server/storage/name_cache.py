@@ -2,7 +2,8 @@
 
 For example, a listing has read the 50 entries from "user17" on. They become a *run*: a range of the index with all of
 its entries. A later listing of 50 from "user20" takes 47 from the run, and reads only 3, which extend it. The database
-is thus never asked for more than it would be without the cache. A full cache evicts its runs in rotation.
+is thus never asked for more than it would be without the cache. A full cache evicts its runs in rotation. While
+few listings meet a run, a `FillBudget` lets only a sample of them add one.
 
 Invariant: a run equals its range in the database. The owner calls `clear` before each write to the database. Those
 writes are rare, because rows stay in the log until a checkpoint.
@@ -13,6 +14,8 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from typing import Final
 
+from kvnode.config import Limits
+from kvnode.core.fill_budget import FillBudget
 from kvnode.server.storage import name_codec
 from kvnode.server.storage.database import Database
 
@@ -21,6 +24,11 @@ _RUN_ENTRIES: Final = 256
 _RUN_OVERHEAD_BYTES: Final = 320
 _ENTRY_OVERHEAD_BYTES: Final = 84
 """The memory of an entry and its row key besides their bytes: two objects, and their places in lists."""
+
+
+def name_cache_bytes(limits: Limits) -> int:
+    """Return the size of the cache, which a node needs in addition to `register_bytes_max`."""
+    return limits.register_bytes_max // 8
 
 
 class _Run:
@@ -32,7 +40,7 @@ class _Run:
         self.end = start
         self.entries: list[bytes] = []
         self.keys: list[bytes] = []
-        self.size_bytes = _RUN_OVERHEAD_BYTES + 2 * len(start)
+        self.size_bytes = _RUN_OVERHEAD_BYTES + len(start) + len(self.end)
 
 
 class NameCache:
@@ -47,6 +55,7 @@ class NameCache:
         self._runs: list[_Run] = []
         """The runs, which do not overlap, in the ascending order of their `_starts`."""
         self._evicted_at = 0
+        self._budget = FillBudget(bytes_max // _ENTRY_OVERHEAD_BYTES)
 
     def first(self, start: bytes, end: bytes, count: int) -> tuple[list[bytes], list[bytes]] | None:
         """Return the first `count` entries with start <= entry < end, and their row keys, in new lists.
@@ -64,8 +73,9 @@ class NameCache:
                 if found is None:
                     return None
                 found_keys = name_codec.row_keys(found)
-                is_cut_short = len(keys) + len(found) == count
-                self._add(at, start, found[-1] + b"\0" if is_cut_short else end, found, found_keys)
+                if self._budget.on_misses(max(1, len(found))):
+                    is_cut_short = len(keys) + len(found) == count
+                    self._add(at, start, found[-1] + b"\0" if is_cut_short else end, found, found_keys)
                 return entries + found, keys + found_keys
             run = self._runs[at]
             first: int = bisect_left(run.entries, start)
@@ -73,6 +83,7 @@ class NameCache:
             stop = min(stop, first + count - len(keys))
             entries.extend(run.entries[first:stop])
             keys.extend(run.keys[first:stop])
+            self._budget.on_hits(max(1, stop - first))
             start = run.end
             at += 1
         return entries, keys
@@ -98,7 +109,7 @@ class NameCache:
             self._starts.insert(at, start)
             self._runs.insert(at, run)
             self.size_bytes += run.size_bytes
-        added_bytes = 0
+        added_bytes = len(end) - len(run.end)  # the bound of a scan may be longer than any key
         for index in range(count):
             added_bytes += _ENTRY_OVERHEAD_BYTES + len(entries[index]) + len(keys[index])
         run.end = end

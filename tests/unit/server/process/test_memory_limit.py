@@ -19,6 +19,8 @@ LOW = 256 << 20
         ("0::/", {"memory.max": "max"}, Limits(), False),
         ("0::/", {"memory.max": PEAK_BYTES}, Limits(), False),
         ("0::/", {"memory.max": PEAK_BYTES}, Limits(block_cache_bytes=1), True),
+        ("0::/", {"memory.max": PEAK_BYTES + (1024 << 20)}, Limits(register_bytes_max=1152 << 20), True),
+        ("0::/", {"memory.max": PEAK_BYTES + (1152 << 20)}, Limits(register_bytes_max=1152 << 20), False),
         ("0::/a/b:c", {"a/memory.max": LOW, "a/b:c/memory.max": 1 << 40}, Limits(), True),
         ("0::/a", {"b/memory.max": LOW}, Limits(), False),
         ("5:cpu:/\n4:memory:/docker/1\n0::/", {"memory/memory.limit_in_bytes": LOW}, Limits(), True),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections import deque
 
 import pytest
@@ -18,6 +19,7 @@ from kvnode.server.coordinator.page import PageReader
 from kvnode.server.replica.cached_register import memory_bytes
 from kvnode.server.replica.live_rows import LiveRows
 from kvnode.server.replica.register_cache import Registers
+from kvnode.server.replica.scan_cache import ScanCache
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.memory import MemoryEngine
 from scripts.harness.simulator.mutants import digests, headers
@@ -345,3 +347,39 @@ def test_a_node_declines_to_count_only_large_values_that_have_headers():
 
     assert count(100_000) == (0, 0, "")
     assert count(20_000) == count(100_000, has_index=False) == (20, 2, "")
+
+
+@pytest.mark.parametrize("cause", ["loads", "overwrites"])
+def test_the_cache_returns_to_its_limit_when_larger_values_replace_small_ones(cause):
+    bytes_max = 3_000_000
+    small = [b"\0\0t\0%04d" % number for number in range(4000)]
+    larger = [b"\0\0s\0%03d" % number for number in range(200)]
+    replica = Replica(dict.fromkeys(larger, state(1, 16_000)), registers_max=10_000, register_bytes_max=bytes_max)
+    registers = replica.registers
+    for key in small * 2:
+        registers.get(key)
+    for number, key in enumerate(larger):
+        if cause == "loads":
+            registers.get(key)
+        else:
+            register = registers.get(small[number])
+            register.latest = state(1, 16_000)
+            registers._write(register)
+    replica.finish()
+    for _ in range(3):
+        registers.tick(0.0)
+    assert registers._total_bytes <= bytes_max + (1 << 20)
+
+
+def test_scans_that_seldom_meet_a_cached_value_rarely_add_one_until_some_repeat():
+    rng = random.Random(1)
+    cache = ScanCache(50_000)
+    row = state(1, 1000)
+
+    def count_added(keys, loads):
+        drawn = (b"%d" % rng.choice(keys) for _ in range(loads))
+        return sum(not cache.get(key) and cache.offer(key, row) for key in drawn)
+
+    assert count_added(range(2000), 5000) < 150
+    count_added(range(-30, 0), 1000)
+    assert all(cache.get(b"%d" % number) for number in range(-30, 0))

@@ -57,3 +57,27 @@ def test_a_listing_reads_only_the_entries_that_earlier_ones_have_not() -> None:
     cache.first(bound(20), END, 50)
     cache.first(bound(18), END, 52)
     assert index.returned == 53
+
+
+def test_the_end_of_a_range_counts_towards_the_limit() -> None:
+    index: Any = Index(range(100))
+    cache = NameCache(index, 30_000)
+    for number in range(100):
+        cache.first(bound(number), name_codec.bound(b"s\0%04d" % number + b"x" * 10_000), 50)
+    assert 0 < sum(len(run.end) for run in cache._runs) <= 30_000
+
+
+def test_listings_that_seldom_meet_a_run_rarely_add_one_until_some_repeat() -> None:
+    rng = random.Random(1)
+    index: Any = Index(range(2000))
+    cache = NameCache(index, 6_000)
+    added = 0
+    for _ in range(300):
+        starts = list(cache._starts)
+        cache.first(bound(rng.randrange(2000)), END, 10)
+        added += cache._starts != starts
+    assert added < 100
+    for _ in range(40):
+        index.returned = 0
+        cache.first(bound(17), END, 10)
+    assert index.returned == 0
