@@ -236,3 +236,19 @@ def test_resolve_delay_is_configurable(after_s: float) -> None:
     world.run(20.0)
     assert undecided(world) == ([] if after_s == 1.0 else [c])
     assert b != c
+
+
+def test_a_proposal_whose_key_is_busy_at_its_turn_is_decided_later() -> None:
+    world, a, b, c = trio(old=b"old")
+    accepts = catch(world, m.Accept, source=c, target=a)
+    world.put("k", b"half", c)
+    world.run()
+    world.crash(c)
+    accepts.stop()
+    strong = world.hosts[b].node.strong
+    queues_max, strong._queues_max = strong._queues_max, 0  # no background round can start
+    world.run(10.0)
+    assert undecided(world) == [b]
+    strong._queues_max = queues_max
+    world.run(10.0)
+    assert (undecided(world), proposals(world, b)["undecided"]) == ([], 0)
