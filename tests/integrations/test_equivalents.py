@@ -127,7 +127,8 @@ def both(redis_url: str, shared_cluster: RealCluster, row: str, request: pytest.
 
 
 def test_every_row_has_a_test() -> None:
-    not_commands = {"redis://:password@host/0", "client"}  # the fixture uses both
+    # The fixture uses the first two, and the semaphore is an example with a test of its own.
+    not_commands = {"redis://:password@host/0", "client", "A semaphore"}
     assert set(ROWS) - not_commands == COVERED, "edit the tests of this file to match the guides"
 
 
