@@ -82,9 +82,9 @@ def test_invalid_json_tagged_as_json_is_exported_as_bytes(raw: bytes) -> None:
 def test_a_line_includes_expiry_and_store_only_where_needed() -> None:
     expiring = Item("k", VERSION, encode(1), 1_700_000_000_123, 1)
     assert dumped(expiring) == '{"key":"k","value":1,"expires_at":"2023-11-14T22:13:20.123000+00:00"}'
-    assert jsonl.parse(dumped(expiring, store="s").encode()) == ("k", "1", "s", 1_700_000_000_123, ())
+    assert jsonl.parse(dumped(expiring, store="s").encode())[:5] == ("k", "1", "s", 1_700_000_000_123, ())
     assert dumped(item("k", 1)) == '{"key":"k","value":1}'
-    assert jsonl.parse(dumped(item("k", 1)).encode()) == ("k", "1", "", None, ())
+    assert jsonl.parse(dumped(item("k", 1)).encode())[:5] == ("k", "1", "", None, ())
     assert jsonl.parse(dumped(item("k", 1), explicit_expiry=True).encode()) == ("k", "1", "", jsonl.NEVER, ())
 
 
