@@ -85,7 +85,7 @@ def test_a_line_includes_expiry_and_store_only_where_needed() -> None:
     assert jsonl.parse(dumped(expiring, store="s").encode())[:5] == ("k", "1", "s", 1_700_000_000_123, ())
     assert dumped(item("k", 1)) == '{"key":"k","value":1}'
     assert jsonl.parse(dumped(item("k", 1)).encode())[:5] == ("k", "1", "", None, ())
-    assert jsonl.parse(dumped(item("k", 1), explicit_expiry=True).encode()) == ("k", "1", "", jsonl.NEVER, ())
+    assert jsonl.parse(dumped(item("k", 1), explicit_expiry=True).encode())[:5] == ("k", "1", "", jsonl.NEVER, ())
 
 
 @given(st.lists(JSON | st.binary(), min_size=2, max_size=4))
