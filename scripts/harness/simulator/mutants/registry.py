@@ -731,7 +731,7 @@ MUTANTS: Final = (
         60,
         replace(RESTORED, changes=2),
     ),
-    Mutant(default_writes.default_write_is_sent_as_eventual, "R256", LOST, 30, DEFAULT_WRITES),
+    Mutant(default_writes.default_write_is_sent_as_eventual, "R256", LOST, 120, DEFAULT_WRITES),
     Mutant(default_writes.default_crdt_change_waits_for_one_replica, "R256", LOST, 60, DEFAULT_CHANGES),
     Mutant(
         default_writes.majority_write_is_acknowledged_before_it_is_shown,
