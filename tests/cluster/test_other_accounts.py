@@ -117,7 +117,7 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Config]:
         daemon.stop(made.data_dir)
 
 
-def said(*arguments: str, code: int = 0) -> str:
+def output(*arguments: str, code: int = 0) -> str:
     done = kvnode(*arguments)
     assert done.returncode == code, done.stderr
     return " ".join(done.stderr.split())
@@ -128,15 +128,15 @@ def test_the_gateway_of_a_cluster_with_users_runs_only_with_a_token(
     config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Path("cluster.toml").write_text(replace(config, security=SecurityConfig(clients="users"), users=USERS).to_toml())
-    assert "the gateway was not started: the cluster has users" in said("up", "--detach")
+    assert "the gateway was not started: the cluster has users" in output("up", "--detach")
     assert statefile.running(config.data_dir).gateway is None
-    assert "set DAPR_API_TOKEN or DAPR_API_TOKEN_FILE" in said("gateway", code=2)
-    said("down")
+    assert "set DAPR_API_TOKEN or DAPR_API_TOKEN_FILE" in output("gateway", code=2)
+    output("down")
 
     Path("api-token").touch(0o600)
     Path("api-token").write_text(TOKEN)
     monkeypatch.setenv("DAPR_API_TOKEN_FILE", "api-token")
-    assert "not started" not in said("up", "--detach")
+    assert "not started" not in output("up", "--detach")
     with httpx.Client(base_url=config.gateway.url, timeout=30) as http:
         statuses = [http.get(path).status_code for path in ("/v1.0/state/statestore/k", "/", "/v1.0/healthz")]
         assert statuses == [401, 401, 204]
@@ -150,9 +150,9 @@ def test_a_start_says_if_the_system_cannot_tell_accounts(config: Config, monkeyp
         "from kvnode.util import socket_owners\nsocket_owners.find_lookup = lambda: None\n"
     )
     monkeypatch.setenv("PYTHONPATH", str(Path("site").absolute()), prepend=":")
-    assert "cannot tell which account" in said("up", "--detach")
+    assert "cannot tell which account" in output("up", "--detach")
     state = statefile.running(config.data_dir)
     assert state.gateway is not None
     for child in (*state.nodes, state.gateway):
         assert "cannot tell which account" in Path(child.log).read_text()
-    said("put", "card", "4111")
+    output("put", "card", "4111")

@@ -15,5 +15,5 @@ TOKENS_PER_MS: Final = 1000
 
 def counter_after_restore(counter: int, unused_ms: int, restored_ms: int) -> int:
     """Return the value of a `counter` that was last written `unused_ms` before the restore at `restored_ms`."""
-    # A counter that somebody has set above the time keeps its lead, or every restore would continue from one value.
+    # A counter that a user has set above the time keeps its lead, or every restore would continue from one value.
     return max(TOKENS_PER_MS * restored_ms, counter + TOKENS_PER_MS * max(0, unused_ms))

@@ -47,7 +47,7 @@ class ScanCache:
         self._loaded: array[int] = array("H")
         """The doorkeeper: a hash table with fingerprints of recently loaded keys. A new one overwrites an old one."""
         self._budget = FillBudget(bytes_max // _BYTES_PER_SLOT)
-        self._owed_bytes = 0
+        self._excess_bytes = 0
         """The size of the registers that were evicted for other registers, since the last eviction here."""
 
     def get(self, key: bytes) -> bytes:
@@ -63,7 +63,7 @@ class ScanCache:
             return False
         self._bodies[key] = body
         self.size_bytes += _entry_bytes(key, body)
-        self._owed_bytes = max(0, self._owed_bytes - _entry_bytes(key, body))
+        self._excess_bytes = max(0, self._excess_bytes - _entry_bytes(key, body))
         while self.size_bytes > self._bytes_max:
             self._evict()
         return True
@@ -78,9 +78,9 @@ class ScanCache:
     def on_register_evicted(self, register_bytes: int) -> None:
         """Give the registers as much memory as they have had to evict."""
         if self.size_bytes:
-            self._owed_bytes += register_bytes
-            if self._owed_bytes > register_bytes + self.size_bytes // _EVICTED_PART:
-                self._owed_bytes = 0
+            self._excess_bytes += register_bytes
+            if self._excess_bytes > register_bytes + self.size_bytes // _EVICTED_PART:
+                self._excess_bytes = 0
                 self._evict()
 
     def _was_loaded(self, key: bytes) -> bool:

@@ -218,7 +218,7 @@ def park_late(park=process_exit._park_all):  # a slow machine needs more than LE
 process_exit._park_all = park_late
 lock = kv.store("default", timeout=60).lock("lock", ttl=600)
 """
-HOLDS_UNTIL_TOLD = f"""
+HOLDS_UNTIL_INPUT = f"""
 lock = kv.store("default", timeout=60).lock("lock", ttl=600)
 {HOLDS_AFTER_WAITING}
 print(flush=True)
@@ -240,7 +240,7 @@ def run(program, served, *options):
 
 def exit_without(nodes, served):
     """Stop `nodes` while a program holds a lock, and then let it exit. Return its exit code and its stderr."""
-    command = [sys.executable, "-c", HOLDER + HOLDS_UNTIL_TOLD, served.nodes[0].address]
+    command = [sys.executable, "-c", HOLDER + HOLDS_UNTIL_INPUT, served.nodes[0].address]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as holder:
         try:
             holder.stdout.readline()
