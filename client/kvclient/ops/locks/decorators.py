@@ -220,7 +220,7 @@ def _refusal(call: str, function: object, remedy: str) -> InvalidRequest:
 
 
 def _late_refusal(call: str, function: object, result: object, remedy: str) -> InvalidRequest:
-    """Refuse a function that has been called. Keep its result from running, and from warning that it is never awaited."""
+    """Refuse a function that has been called. Close its result, which must neither run nor warn."""
     if isinstance(result, Coroutine | Generator):
         result.close()
     elif asyncio.isfuture(result):
