@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.fixed_schedules import Case, both_ways, catch, claim, isolated, put, settle, watch, write
-from support.purge_steps import GRACE_S, WINDOW_S, absent_everywhere, purge_world, removed_at
+from support.purge_steps import GRACE_S, WINDOW_S, absent_everywhere, purge_world, purge_world_at_step, removed_at
 from support.world import World
 
 from kvnode.server import messages as m
@@ -87,3 +87,14 @@ def test_a_batch_with_an_unknown_step_is_rejected(step: int) -> None:
     world.post(a, b, m.PurgeBatch(-256, 1, step, [(world.row_key("k"), ballot)]))
     with pytest.raises(m.MessageError, match="unknown step"):
         world.run()
+
+
+def test_a_delete_during_a_purge_does_not_wait_for_the_former_grace_period() -> None:
+    world, a, _, _, anchors = purge_world_at_step(m.PURGE_ANCHOR)
+    replies = catch(world, m.BatchReply, target=a)
+    anchors.release()
+    world.run()
+    write(world, None, a)  # all replicas have anchored the tombstone, but the primary has not counted their replies
+    replies.release()
+    world.run(0.8)  # a row walk would find the key too, but later
+    assert not world.register(a, "k").latest.overlay
