@@ -81,8 +81,8 @@ def test_each_store_switches_or_keeps_its_number_through_an_upgrade_and_a_rollba
 
         restart(NAMES[2:], None)
         wait_for_w(address, numbers | {"default": "majority"})
-        said = succeed(tmp_path, "status", "--wait", "100")
-        assert "stores 'raised', 'stated', 'undeclared' can lose an acknowledged write" in said
+        printed = succeed(tmp_path, "status", "--wait", "100")
+        assert "stores 'raised', 'stated', 'undeclared' can lose an acknowledged write" in printed
         subprocess.run([sys.executable, "-c", OLD_PUT, address], env=released, cwd=tmp_path, check=True)
         with kvclient.sync.connect(address, timeout=60) as kv:
             assert version_timestamp_ms(kv.get("old-client", r=3).version) == 0, "it is not a strong write"
@@ -111,9 +111,9 @@ def test_a_cluster_that_up_started_without_a_file_switches_once_and_then_keeps_i
 
     def start(*options, env=None):
         try:
-            said = succeed(tmp_path, "up", "--detach", "--no-gateway", *options, env=env)
+            printed = succeed(tmp_path, "up", "--detach", "--no-gateway", *options, env=env)
             quorums = json.loads(succeed(tmp_path, "status", "--json"))["quorums"]
-            return "now waits for a majority" in said, quorums["default"]["can_lose_writes"]
+            return "now waits for a majority" in printed, quorums["default"]["can_lose_writes"]
         finally:
             kvnode("down", cwd=tmp_path)
 

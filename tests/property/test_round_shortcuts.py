@@ -44,15 +44,15 @@ CALLS: dict[str, Callable[[World, str, str], Call]] = {
 }
 
 
-def outcomes_after(event: Start, cached_promises_max: int, *, is_heard: bool) -> tuple[dict[str, Any], int]:
+def outcomes_after(event: Start, cached_promises_max: int, *, is_delivered: bool) -> tuple[dict[str, Any], int]:
     """Return the outcome of each of `CALLS` after `event`, and the number of rounds that skipped their prepare.
 
-    Unless the event `is_heard`, node 0 misses what happens elsewhere, and keeps its own eventual writes to itself.
+    Unless the event `is_delivered`, node 0 misses what happens elsewhere, and keeps its own eventual writes to itself.
     """
     world = World(3, limits=Limits(cached_promises_max=cached_promises_max), is_repair_held=True)
     finish(world, (first := {key: world.put(key, b"1", 0) for key in CALLS}).values())
     world.run(0.1)
-    if not is_heard:
+    if not is_delivered:
         catch(world, *_REPLICATION, source=1, target=0, optional=True)
         catch(world, m.Entry, m.Entries, source=0, optional=True)
     finish(world, [event(world, key) for key in CALLS])
@@ -66,12 +66,12 @@ def outcomes_after(event: Start, cached_promises_max: int, *, is_heard: bool) ->
     return outcomes, world.hosts[0].node.strong.stats()["prepares_avoided"]
 
 
-@pytest.mark.parametrize("is_heard", [True, False])
+@pytest.mark.parametrize("is_delivered", [True, False])
 @pytest.mark.parametrize("event", EVENTS)
-def test_a_cached_promise_changes_no_outcome(event: str, is_heard: bool) -> None:
-    cached, skipped = outcomes_after(EVENTS[event], 100, is_heard=is_heard)
-    assert (cached, 0) == outcomes_after(EVENTS[event], 0, is_heard=is_heard)
-    has_other_base = is_heard and event in ("strong put elsewhere", "strong delete elsewhere")
+def test_a_cached_promise_changes_no_outcome(event: str, is_delivered: bool) -> None:
+    cached, skipped = outcomes_after(EVENTS[event], 100, is_delivered=is_delivered)
+    assert (cached, 0) == outcomes_after(EVENTS[event], 0, is_delivered=is_delivered)
+    has_other_base = is_delivered and event in ("strong put elsewhere", "strong delete elsewhere")
     assert (skipped == 0) == (has_other_base or event == "brief eventual put here")
 
 
