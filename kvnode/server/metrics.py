@@ -15,6 +15,7 @@ from typing import Final
 from kvclient.wire import codes
 from kvclient.wire.values import tag_name
 from kvnode.core.hot_keys import HotKeys
+from kvnode.core.recent_latency import PERIOD_S, RecentLatency
 from kvnode.server.runtime import Clock
 
 _SAMPLES: Final = 1024
@@ -136,6 +137,7 @@ class Statistics:
         """
         self.refusals: dict[str, int] = dict.fromkeys(_REASONS, 0)
         self.durations: dict[str, Histogram] = {}
+        self._recent_latency = RecentLatency()
         self.queued = Histogram()
         self.lateness = Histogram()
         self.hot = HotKeys(clock.monotonic_s())
@@ -152,6 +154,7 @@ class Statistics:
         self.joined = 0
         """Number of CRDT reads whose merged result contained more than any single replica had (R87)."""
         self._latencies_s: deque[float] = deque(maxlen=_SAMPLES)
+        """The latency of every `_SAMPLE_EVERY`-th operation, for the repair budget."""
         self.completed = 0
         """Number of operations completed since the node started."""
         self._observed = 0
@@ -188,11 +191,15 @@ class Statistics:
         durations = self.durations.get(kind)
         if durations is None:
             durations = self.durations[kind] = Histogram()
-        durations.add(self._monotonic_s() - started_s, weight)
+        now_s = self._monotonic_s()
+        durations.add(now_s - started_s, weight)
+        self._recent_latency.add(now_s - started_s, weight, now_s)
 
     def on_tick(self, now_s: float, late_s: float) -> None:
         """Record the event-loop lag, and go back to sampling every request if the node has been idle."""
         self.lateness.add(late_s, 1)
+        if now_s - self._rates[0] >= PERIOD_S:  # or the next STATUS would average over the hours since the last one
+            self.rates()
         if now_s - self._sampled_s > _QUIET_S:
             self.until_sample = 1
             self._gap = 1
@@ -266,7 +273,10 @@ class Statistics:
         return recent[int(count * 0.99)] * 1e3, count
 
     def rates(self) -> dict[str, float]:
-        """Return operations per second by kind since the last call. Calls within 0.5 s return the previous result."""
+        """Return operations per second by kind since the last call, which is at most `PERIOD_S` ago.
+
+        Calls within 0.5 s return the previous result.
+        """
         now_s = self._monotonic_s()
         then_s, before, rates = self._rates
         if now_s - then_s >= 0.5:
@@ -286,9 +296,9 @@ class Statistics:
         ]
 
     def latency_ms(self) -> dict[str, float]:
-        """Return the p50 and p99 of the sampled latencies in milliseconds, or zeros if there are no samples."""
-        ordered = sorted(self._latencies_s) or [0.0]
+        """Return the p50 and p99 of the last `PERIOD_S` seconds in milliseconds, or zeros without a request."""
+        now_s = self._monotonic_s()
         return {
-            "p50": round(ordered[len(ordered) // 2] * 1e3, 3),
-            "p99": round(ordered[int(len(ordered) * 0.99)] * 1e3, 3),
+            "p50": round(self._recent_latency.percentile_s(0.5, now_s) * 1e3, 3),
+            "p99": round(self._recent_latency.percentile_s(0.99, now_s) * 1e3, 3),
         }

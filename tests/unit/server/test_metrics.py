@@ -72,6 +72,65 @@ def test_sampling_is_sparse_and_unbiased_under_load_and_complete_when_idle(perio
     assert samples(500, 20) == 500
 
 
+class Requests:
+    """Passes requests through a node's statistics, as `Admission` and `Request` do, on a clock of its own."""
+
+    def __init__(self) -> None:
+        self.now_s = 100.0
+        self.statistics = Statistics(self)
+
+    def monotonic_s(self) -> float:
+        return self.now_s
+
+    def serve(self, count: int, took_s: float) -> None:
+        statistics = self.statistics
+        for _ in range(count):
+            started_s = self.now_s
+            statistics.in_flight += 1
+            statistics.until_sample -= 1
+            weight = 0 if statistics.until_sample else statistics.sample("get", b"key", started_s)
+            self.wait(took_s)
+            if weight:
+                statistics.time("get", started_s, weight)
+            statistics.on_reply("get", started_s)
+
+    def wait(self, seconds: float) -> None:
+        self.now_s += seconds
+        self.statistics.on_tick(self.now_s, 0.0)
+
+
+def test_the_percentiles_show_a_few_slow_requests_that_follow_many_quick_ones() -> None:
+    requests = Requests()
+    requests.serve(10_000, 0.0001)
+    assert requests.statistics.latency_ms() == pytest.approx({"p50": 0.1, "p99": 0.1}, rel=0.02)
+    requests.serve(28, 0.4)
+    assert requests.statistics.latency_ms() == pytest.approx({"p50": 400, "p99": 400}, rel=0.01)
+
+
+def test_a_single_request_shows_in_the_percentiles_for_ten_seconds() -> None:
+    requests = Requests()
+    requests.serve(1, 0.25)
+    requests.wait(9)
+    assert requests.statistics.latency_ms() == pytest.approx({"p50": 250, "p99": 250}, rel=0.01)
+    requests.wait(1)
+    assert requests.statistics.latency_ms() == {"p50": 0.0, "p99": 0.0}
+
+
+def test_a_sample_counts_for_the_requests_that_it_stands_for() -> None:
+    requests = Requests()
+    for took_s, weight in [(0.001, 980), *[(0.5, 1)] * 20]:
+        requests.statistics.time("get", requests.now_s - took_s, weight)
+    assert requests.statistics.latency_ms() == pytest.approx({"p50": 1, "p99": 500}, rel=0.01)
+
+
+def test_the_request_rate_is_recent_although_nobody_has_asked_for_it_in_an_hour() -> None:
+    requests = Requests()
+    for _ in range(3600):
+        requests.wait(1)
+    requests.serve(1200, 0.01)
+    assert requests.statistics.rates() == pytest.approx({"get": 100}, rel=0.02)
+
+
 def configured(table: str) -> configuration.Config:
     text = re.sub(r"\[metrics\]\n(.+\n)*", "", configuration.local(3).to_toml())
     return configuration.parse(f"{text}\n[metrics]\n{table}", Path())
