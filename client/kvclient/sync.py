@@ -461,8 +461,8 @@ class Store(StoreHandle[V], GuessedMethods):
         prefix: str = "",
         *,
         match: str | None = None,
-        after: str = "",
-        before: str = "",
+        after: str | None = None,
+        before: str | None = None,
         reverse: bool = False,
         values: bool = True,
         limit: int | None = None,
@@ -489,9 +489,9 @@ class Store(StoreHandle[V], GuessedMethods):
                 client filters the keys, so the scan reads everything under `prefix`, or under the pattern's literal
                 start if that is longer.
             after: Return only keys greater than this one, which need not exist. Pass the last key of a page to get the
-                next page.
+                next page. None sets no bound.
             before: Return only keys less than this one, which need not exist. With `reverse`, pass the last key of a
-                page to get the next page.
+                page to get the next page. None sets no bound.
             reverse: Start with the greatest key. `after` and `before` still mean "greater than" and "less than".
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items that are returned. None means no limit.
@@ -552,7 +552,7 @@ class Store(StoreHandle[V], GuessedMethods):
         prefix: str = "",
         *,
         separator: str = "/",
-        after: str = "",
+        after: str | None = None,
         limit: int | None = None,
         complete: bool | None = None,
         timeout: Seconds | None = None,
@@ -568,7 +568,8 @@ class Store(StoreHandle[V], GuessedMethods):
         Args:
             prefix: List only keys that start with this prefix. To list a folder's content, end it with the separator.
             separator: The text that ends the name of a folder.
-            after: List only entries greater than this one. Pass the last `key` of a page to get the next page.
+            after: List only entries greater than this one. Pass the last `key` of a page to get the next page. None
+                sets no bound.
             limit: Maximum number of entries. None means no limit.
             complete: As for `scan`.
             timeout: Seconds allowed for each page. None uses the store's timeout, which is 5 unless configured.

@@ -28,8 +28,8 @@ class PrefixCalls(BatchCalls[V]):
         prefix: str = "",
         *,
         match: str | None = None,
-        after: str = "",
-        before: str = "",
+        after: str | None = None,
+        before: str | None = None,
         reverse: bool = False,
         values: bool = True,
         limit: int | None = None,
@@ -56,9 +56,9 @@ class PrefixCalls(BatchCalls[V]):
                 client filters the keys, so the scan reads everything under `prefix`, or under the pattern's literal
                 start if that is longer.
             after: Return only keys greater than this one, which need not exist. Pass the last key of a page to get the
-                next page.
+                next page. None sets no bound.
             before: Return only keys less than this one, which need not exist. With `reverse`, pass the last key of a
-                page to get the next page.
+                page to get the next page. None sets no bound.
             reverse: Start with the greatest key. `after` and `before` still mean "greater than" and "less than".
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items that are returned. None means no limit.
@@ -97,14 +97,14 @@ class PrefixCalls(BatchCalls[V]):
         scan with `values=False` includes them.
         """
         listing = open_listing(self, prefix, complete, timeout, values=values, match=match, internal=internal)
-        return listing.items(after, before, reverse=reverse, limit=limit)
+        return listing.items(_bound(after), _bound(before), reverse=reverse, limit=limit)
 
     def ls(
         self,
         prefix: str = "",
         *,
         separator: str = "/",
-        after: str = "",
+        after: str | None = None,
         limit: int | None = None,
         complete: bool | None = None,
         timeout: Seconds | None = None,
@@ -120,7 +120,8 @@ class PrefixCalls(BatchCalls[V]):
         Args:
             prefix: List only keys that start with this prefix. To list a folder's content, end it with the separator.
             separator: The text that ends the name of a folder.
-            after: List only entries greater than this one. Pass the last `key` of a page to get the next page.
+            after: List only entries greater than this one. Pass the last `key` of a page to get the next page. None
+                sets no bound.
             limit: Maximum number of entries. None means no limit.
             complete: As for `scan`.
             timeout: Seconds allowed for each page. None uses the store's timeout, which is 5 unless configured.
@@ -133,6 +134,7 @@ class PrefixCalls(BatchCalls[V]):
             QuorumUnreachable: A partition has fewer replicas than the level or `complete` requires.
             KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
         """
+        after = _bound(after)
         scans.check_range(after, "", limit)
         folder_of = folders.split_at(prefix, separator)
         return folders.entries(open_listing(self, prefix, complete, timeout), folder_of, after=after, limit=limit)
@@ -317,3 +319,8 @@ def open_listing(
 def scan_span(store: PrefixCalls[Any], prefix: str, complete: bool | None) -> AbstractContextManager[None]:
     """Return a context manager that traces the use of an `open_listing` as one scan, if tracing is on."""
     return store._span("scan", prefix, complete=complete)
+
+
+def _bound(key: str | None) -> str:
+    """Return a bound as listings take it, with "" for none. Any other false value must still be rejected later."""
+    return "" if key is None else key

@@ -106,8 +106,11 @@ USES: dict[str, list[Callable[[Any, str, Any], Any]]] = {
     "get_or_compute": [lambda s, k, v: s.get_or_compute(k, list), lambda s, k, v: s.get_or_compute(f"{k}+", lambda: v)],
     "exists": [lambda s, k, v: s.exists(k)],
     "explain": [lambda s, k, v: has_field(s.explain(k), "replicas")],
-    "scan": [lambda s, k, v: s.scan(k), lambda s, k, v: s.scan(k, complete=True, internal=True)],
-    "ls": [lambda s, k, v: s.ls(k)],
+    "scan": [
+        lambda s, k, v: s.scan(k),
+        lambda s, k, v: s.scan(k, after=None, before=None, complete=True, internal=True),
+    ],
+    "ls": [lambda s, k, v: s.ls(k), lambda s, k, v: s.ls(k, after=None)],
     "count": [lambda s, k, v: s.count(k), lambda s, k, v: s.count(match=f"{k}*")],
     "watch": [lambda s, k, v: s.watch(k)],
     "watch_prefix": [lambda s, k, v: s.watch_prefix(k)],
