@@ -34,6 +34,7 @@ from kvclient.net.routing.routing_table import Table
 from kvclient.operation_ids import BackdatedId
 from kvclient.ops.listings import folders
 from kvclient.ops.listings.all_replicas import AllReplicas
+from kvclient.ops.listings.count_and_delete import reporting_progress
 from kvclient.ops.listings.glob import Glob
 from kvclient.ops.locks.lock import is_lock
 from kvclient.ops.requests.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
@@ -58,6 +59,8 @@ __all__ = [  # noqa: RUF022
     "AllReplicas", "BYTES_IN_FLIGHT_MAX", "IN_FLIGHT_MAX", "Partitions", "each",
     # List keys by folder or by pattern.
     "Glob", "folders", "open_listing", "scan_span",
+    # Follow a long count or delete.
+    "reporting_progress",
     # Convert between items and their stored form.
     "item_content", "item_expires_ms", "item_from_body",
     # Write a key with an exact expiry time.

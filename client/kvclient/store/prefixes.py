@@ -173,11 +173,8 @@ class PrefixCalls(BatchCalls[V]):
         """
         self._pool.check_loop()
         if match is not None:
-            total = 0
             listing = open_listing(self, prefix, complete, timeout, match=match)
-            async for _ in listing.items("", "", reverse=False, limit=None):
-                total += 1
-            return total
+            return await count_and_delete.count_items(listing.items("", "", reverse=False, limit=None))
         check_prefix("a prefix", prefix)
         timeout_s = self._defaults.timeout(timeout)
         context = self._context

@@ -11,13 +11,15 @@ import io
 import json
 import os
 import re
+import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import IO, Any
 
 import click
 
+from kvnode.tools.admin.progress_line import ProgressLine, Step
 from kvnode.util import logs
 from kvnode.util.sanitize import sanitize, sanitize_line
 
@@ -51,6 +53,8 @@ _WORD = re.compile(r" *(?:`[^`]*`|[^ ])+")
 _UNITS = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
 _advisers: list[Callable[[str], str]] = []
 """The functions given to `advising`, of which the last applies."""
+_progress_lines: list[ProgressLine] = []
+"""The line that `step` is showing, if any."""
 
 
 def configure_streams() -> None:
@@ -66,6 +70,14 @@ def is_terminal(stream: IO[str] | None) -> bool:
     A standard stream is None if it was closed before the process started.
     """
     return stream is not None and stream.isatty()
+
+
+def _may_reach_terminal(stream: IO[str] | None) -> bool:
+    """Return whether `stream` is a terminal, or a pipe to a program such as `jq`, which may print there."""
+    try:
+        return is_terminal(stream) or (stream is not None and stat.S_ISFIFO(os.fstat(stream.fileno()).st_mode))
+    except OSError:
+        return False
 
 
 class SafeText(str):
@@ -99,7 +111,9 @@ def echo(text: str = "", *, err: bool = False) -> None:
         queue.print(text)
         return
     # During a progress bar, rich's proxy prints above the bar. click would bypass it, and append the text to the bar.
-    click.echo(text, stream if err and hasattr(stream, "rich_proxied_file") else None, err=err, color=True)
+    proxy = stream if err and hasattr(stream, "rich_proxied_file") else None
+    with _progress_lines[0].hidden() if _progress_lines and _may_reach_terminal(stream) else nullcontext():
+        click.echo(text, proxy, err=err, color=True)
 
 
 def encodable_json(text: str, stream: IO[str] | None) -> str:
@@ -279,6 +293,25 @@ def describe_read(stats: Mapping[str, Any]) -> str:
     text = f"{path or 'a strong read, ' + str(stats['path'])}, served by {', '.join(stats.get('answered', ()))}"
     repaired = stats.get("repaired")
     return f"{text}; read repair updated {', '.join(repaired)}" if repaired else text
+
+
+@contextmanager
+def step(title: str, unit: str = "keys", total: int | None = None) -> Iterator[Step]:
+    """A context manager that shows the progress of a step on stderr, if that is a terminal, and then erases it.
+
+    The block counts its work in the `Step` that it gets. It may print, but must not start a bar or ask a question.
+    A step within another one is not shown.
+    """
+    work = Step(title, unit, total)
+    if not is_terminal(sys.stderr) or _progress_lines:
+        yield work
+        return
+    _progress_lines.append(ProgressLine(work, None if logs.writer() else sys.stderr))
+    try:
+        with _progress_lines[0].shown():
+            yield work
+    finally:
+        _progress_lines.clear()
 
 
 Advance = Callable[[int, str], None]

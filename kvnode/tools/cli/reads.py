@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from kvclient.internal import reporting_progress
 from kvnode.tools.admin import output, store_summary
 from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.admin.output import JsonText
@@ -222,7 +223,6 @@ def scan(
     """
 
     async def work(kv: Kv) -> None:
-        has_any = False
         async for item in kv.store(cluster.store).scan(
             prefix,
             match=match,
@@ -233,15 +233,15 @@ def scan(
             limit=limit,
             complete=complete,
         ):
-            has_any = True
+            step.done += 1
             output.echo(item_line(item, values, as_json))
-        if not has_any:
+        if not step.done:
             await warn_if_unknown_store(kv, cluster.store)
             _note_if_pattern(prefix)
 
     if output.is_terminal(sys.stdout):
         output.echo("keys:" if complete else "keys (at the store's consistency level):", err=True)
-    with _showing_warnings():
+    with _showing_warnings(), output.step("listing") as step:
         cluster.run(work)
 
 
@@ -276,16 +276,15 @@ def ls(
     """
 
     async def work(kv: Kv) -> None:
-        has_any = False
         store = kv.store(cluster.store)
         async for entry in store.ls(prefix, separator=separator, after=after, limit=limit, complete=complete):
-            has_any = True
+            step.done += 1
             output.echo(output.as_json(entry._asdict()) if as_json else key_text(entry.key))
-        if not has_any:
+        if not step.done:
             await warn_if_unknown_store(kv, cluster.store)
             _note_if_pattern(prefix)
 
-    with _showing_warnings():
+    with _showing_warnings(), output.step("listing", "keys and folders") as step:
         cluster.run(work)
 
 
@@ -301,7 +300,7 @@ def count(prefix: str, cluster: ClusterOptions, match: str | None, complete: boo
     The count has the store's consistency. With --complete, it reflects every write that a quorum has acknowledged.
     A key that is created or deleted meanwhile is counted once or not at all.
     """
-    with _showing_warnings():
+    with _showing_warnings(), output.step("counting") as step, reporting_progress(step.advance_to):
         keys = cluster.use(lambda store: store.count(prefix, match=match, complete=complete))
     if not keys:
         _note_if_pattern(prefix)

@@ -46,8 +46,8 @@ def versions(key: str, source: Path, cluster: ClusterOptions, as_json: bool) -> 
     except UnicodeEncodeError as error:
         raise InvalidRequest(f"the key {key!r:.80} or its store is not valid Unicode; both are UTF-8") from error
     is_found = False
-    with reader.opened(source) as file:
-        changes = history.changes(file, store, key)
+    with reader.opened(source) as file, output.step("reading", "changes") as step:
+        changes = step.counting(history.changes(file, store, key))
         while some := list(islice(changes, _TABLE_ROWS_MAX)):
             is_found = True
             if as_json:

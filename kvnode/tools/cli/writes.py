@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvclient import InvalidRequest
-from kvclient.internal import Glob
+from kvclient.internal import Glob, reporting_progress
 from kvnode.tools.admin import output
 from kvnode.tools.admin.output import JsonText
 from kvnode.tools.cli.base import command
@@ -252,10 +252,12 @@ def delete(
             f"--{option} applies to one KEY, so it cannot be combined with --prefix, --match or --everything"
         )
     start = prefix or ""
+    expected = None
     if not yes:
         require_terminal()
-        _confirm(cluster, start, match)
-    deleted = cluster.use(lambda store: store.delete_prefix(start, match=match, everything=everything, **given))
+        expected = _confirm(cluster, start, match)
+    with output.step("deleting", total=expected) as step, reporting_progress(step.advance_to):
+        deleted = cluster.use(lambda store: store.delete_prefix(start, match=match, everything=everything, **given))
     if not deleted:
         _note_if_pattern("PREFIX", start)
         if match and Glob(match).narrowed(start) is None:
@@ -287,18 +289,20 @@ def _note_if_pattern(argument: str, text: str) -> None:
         output.notice(f"{argument} is taken literally; to delete by a pattern, use `kvnode delete --match PATTERN`")
 
 
-def _confirm(cluster: ClusterOptions, prefix: str, match: str | None) -> None:
-    """Ask whether to delete the selected keys, and abort the command unless the user agrees."""
+def _confirm(cluster: ClusterOptions, prefix: str, match: str | None) -> int:
+    """Ask whether to delete the selected keys, and return their number. Abort the command unless the user agrees."""
     from kvclient.internal import Partitions
 
     async def name_and_count(kv: Kv) -> tuple[str, int]:
         return Partitions(kv).table.cluster, await kv.store(cluster.store).count(prefix, match=match)
 
-    name, keys = cluster.run(name_and_count)
+    with output.step("counting") as step, reporting_progress(step.advance_to):
+        name, keys = cluster.run(name_and_count)
     which = f" with the prefix {output.as_json(prefix)}" if prefix else ""
     which += f" matching {output.as_json(match)}" if match else ""
     where = f"store {cluster.store!r} of {cluster.target.describe(name)}"
     output.confirm(f"Delete {output.counted(keys, 'key')}{which} from {where}?", abort=True)
+    return keys
 
 
 COMMANDS: tuple[click.Command, ...] = (put, add, incr, remove, touch, pop, delete)

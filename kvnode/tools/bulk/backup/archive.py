@@ -27,6 +27,7 @@ from kvclient.internal import item_expires_ms
 from kvclient.wire.lock_keys import TOKENS
 from kvclient.wire.stores import MAJORITY
 from kvnode.tools.admin import output
+from kvnode.tools.admin.progress_line import Step
 from kvnode.tools.bulk import exporter, jsonl
 from kvnode.tools.bulk.backup import archive_limits
 from kvnode.tools.bulk.backup.archive_limits import GZIP_MAGIC
@@ -315,13 +316,14 @@ def check(file: IO[bytes], name: str, copy: IO[bytes] | None = None) -> Summary:
         remedy = "use `kvnode import` for the output of `kvnode export`" if head else "it is empty"
         raise InvalidRequest(f"{name} is not a backup; {remedy}")
     try:
-        return _summary(archive_limits.pieces(head, file, copy))
+        with output.step("verifying the backup", "lines") as step:
+            return _summary(archive_limits.pieces(head, file, copy), step)
     except (EOFError, gzip.BadGzipFile, zlib.error, ValueError) as error:
         why = "the file is truncated" if isinstance(error, EOFError) else error
         raise InvalidRequest(f"cannot restore {name} ({why}); nothing was written: use another copy") from error
 
 
-def _summary(pieces: Iterator[bytes]) -> Summary:
+def _summary(pieces: Iterator[bytes], step: Step) -> Summary:
     checksum = hashlib.sha256()
     last = [next(pieces, b"")]
     size = 0
@@ -331,6 +333,7 @@ def _summary(pieces: Iterator[bytes]) -> Summary:
         if last[-1].endswith(b"\n") or size > SUMMARY_BYTES_MAX:  # then it is not the summary
             for earlier in last:
                 checksum.update(earlier)
+            step.done += 1
             last = []
             size = 0
         last.append(piece)

@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol
 
 from kvclient import Kv, KvError
 from kvclient.wire.client_messages import CHANGES_UNKNOWN
+from kvnode.tools.admin import output
 from kvnode.tools.bulk.backup import changes, snapshot
 from kvnode.tools.bulk.backup.changes import Layout
 from kvnode.tools.bulk.backup.snapshot import ClusterSnapshot, Marks, NoSnapshot
@@ -155,7 +156,12 @@ class Increments:
         return draft
 
     async def _read_whole(self, kv: Kv, taken: ClusterSnapshot, draft: Draft) -> Draft:
-        locked = await read_whole(kv, taken, self._pace, draft.put)
+        def store(items: Items) -> None:
+            draft.put(items)
+            step.done += sum(map(len, items.values()))
+
+        with output.step("reading the whole snapshot") as step:
+            locked = await read_whole(kv, taken, self._pace, store)
         # If some pages lack a node, keys that never change again would keep values that its rows supersede.
         self._drafted = _Base(taken.mark, taken.time_ms, Layout.of(taken), locked) if taken.is_intact else None
         self._audit_due_s = asyncio.get_running_loop().time() + AUDIT_S

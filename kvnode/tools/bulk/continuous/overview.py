@@ -68,6 +68,8 @@ def check(file: Reader, at: At | None) -> Overview:
     last = points[-1] if points else choice.newest(file)  # which raises, because the file has no point
     counted = last if at is None else choice.select(file, at)
     keys: Counter[str] = Counter()
-    for page in file.pages(counted):
-        keys += {store: sum(item.key != TOKENS for item in items) for store, items in page.items()}
+    with output.step("counting", total=counted.keys) as step:
+        for page in file.pages(counted):
+            keys += {store: sum(item.key != TOKENS for item in items) for store, items in page.items()}
+            step.done = keys.total()
     return Overview(points, damage, counted, dict(sorted(keys.items())))

@@ -20,6 +20,7 @@ from typing import IO, NamedTuple
 
 from kvclient import InvalidRequest, Item
 from kvnode.config import DEFAULT_STORE
+from kvnode.tools.admin import output
 from kvnode.tools.bulk.backup import archive
 from kvnode.tools.bulk.backup.archive import Summary, Tally
 from kvnode.tools.bulk.backup.snapshot_merge import Items
@@ -154,9 +155,11 @@ class Reader:
 
         tallies = {name: new_tally(name) for name in included}
         writer = archive.Writer(file)
-        for page in self.pages(at, stores):
-            for store, items in page.items():
-                writer.add(items, tallies.setdefault(store, new_tally(store)).add(store, items))
+        with output.step("reading the point", total=at.keys if stores is None else None) as step:
+            for page in self.pages(at, stores):
+                for store, items in page.items():
+                    writer.add(items, tallies.setdefault(store, new_tally(store)).add(store, items))
+                    step.done += len(items)
         # An undeclared store has the settings of "default", so a restore needs those in any case.
         settings = {name: table for name, table in scope.settings.items() if name in (*included, DEFAULT_STORE)}
         tallies = dict(sorted(tallies.items()))

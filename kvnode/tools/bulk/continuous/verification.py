@@ -7,8 +7,10 @@ point that ended it, and the running sum must equal each point's digest. Memory 
 from __future__ import annotations
 
 from collections import Counter
-from typing import NamedTuple
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
+from kvnode.tools.admin import output
 from kvnode.tools.bulk.continuous import layout
 from kvnode.tools.bulk.continuous.layout import Damaged
 from kvnode.tools.bulk.continuous.point import Point
@@ -33,11 +35,11 @@ class Verdict(NamedTuple):
 
 def verify(file: Reader) -> Verdict:
     """Return the points up to which `file` is right. Raises `Damaged` if there is none, or if SQLite finds damage."""
-    with layout.reading(file.path):
+    with layout.reading(file.path), output.step("verifying the backup", "values") as step:
         (finding,) = file.db.execute("PRAGMA integrity_check(1)").fetchone()
         if finding != "ok":
             raise Damaged(file.path, " ".join(finding.split()))
-        keys, digests = _changes(file)
+        keys, digests = _changes(step.counting(file.db.execute(_ALL_RECORDS)))
     intact: list[Point] = []
     damage = ""
     count = digest = 0
@@ -62,11 +64,11 @@ def verify(file: Reader) -> Verdict:
     return Verdict(intact, damage)
 
 
-def _changes(file: Reader) -> tuple[Counter[int], Counter[int]]:
+def _changes(rows: Iterator[Any]) -> tuple[Counter[int], Counter[int]]:
     """Return by how much each point changes the number of keys, and the digest. Damaged records are left out."""
     keys: Counter[int] = Counter()
     digests: Counter[int] = Counter()
-    for name, first, ended, expected, slot in file.db.execute(_ALL_RECORDS):
+    for name, first, ended, expected, slot in rows:
         encoded = layout.unpadded(slot)
         if layout.hash_of(encoded) != expected or not isinstance(first, int) or not isinstance(ended, int | None):
             continue

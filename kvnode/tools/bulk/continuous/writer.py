@@ -23,6 +23,7 @@ import msgspec
 
 from kvclient import ConfigError
 from kvclient.internal import item_expires_ms
+from kvnode.tools.admin import output
 from kvnode.tools.bulk.continuous import layout, point, slots
 from kvnode.tools.bulk.continuous.layout import Damaged, Page
 from kvnode.tools.bulk.continuous.point import Point, Scope
@@ -133,7 +134,8 @@ class Writer:
             if self._db.execute(query, {"point": self.newest.number if self.newest else 0}).fetchall():
                 raise Damaged(self.path, "some values belong to a point that is missing")
         if self.newest is not None:
-            deque(self.reader.records(self.newest), maxlen=0)
+            with output.step("verifying the newest point", total=self.newest.keys) as step:
+                deque(step.counting(self.reader.records(self.newest)), maxlen=0)
 
     def recall(self, name: str, kind: type[T]) -> T | None:
         """Return what `remember` has stored under `name`, or None."""

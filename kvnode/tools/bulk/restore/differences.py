@@ -179,7 +179,8 @@ def _entries(name: str, file: IO[bytes]) -> Iterator[Iterator[dict[str, Any]]]:
             yield {"line": line} | {field: _parsed(raw.decode()) for field, raw in fields.items()}
 
     try:
-        yield read()
+        with output.step("reading the preview") as step:
+            yield step.counting(read())
     except ValueError as error:  # includes the InvalidRequest of the stream, which names its line itself
         problem = "not UTF-8; save the file as UTF-8" if isinstance(error, UnicodeDecodeError) else error
         where = "" if isinstance(error, InvalidRequest) else f"line {line}: "

@@ -131,8 +131,10 @@ async def with_newer_keys(kv: Kv, saved: SortedPart, done: PartReport) -> PartRe
     part = done.part
     done.counts["newer"] = 0
     try:
-        async for item in kv.store(part.destination, consistency="strong").scan(part.prefix, complete=True):
-            done.counts["newer"] += not (saved.has(item.key) or restore_part.belongs_to_locks(item))
+        with output.step("looking for newer keys") as step:
+            async for item in kv.store(part.destination, consistency="strong").scan(part.prefix, complete=True):
+                step.done += 1
+                done.counts["newer"] += not (saved.has(item.key) or restore_part.belongs_to_locks(item))
     except KvError as error:  # the restore itself has succeeded
         output.notice(f"warning: cannot count the keys that the point lacks: {error_text.format_error(error)}")
         return done._replace(has_all_newer=False)

@@ -21,6 +21,7 @@ from kvclient import InvalidRequest, Item, Kv, KvError, QuorumUnreachable
 from kvclient.internal import BYTES_IN_FLIGHT_MAX, Partitions, each, item_expires_ms, item_from_body
 from kvclient.wire.lock_keys import TOKENS
 from kvnode.tools.admin import error_text, output
+from kvnode.tools.admin.progress_line import Step
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import jsonl
 from kvnode.tools.bulk.backup.archive import Summary
@@ -62,14 +63,15 @@ async def preview(
     began_s = time.monotonic()
     report = Report(part.destination, remedy="run the same command again")
     summary, is_new = await restore_part.prepare(kv, target, summary, part, is_dry_run=True)
-    comparison = _Comparison(kv, job, saved, part, summary, show, window, lists_newer=lists_newer)
-    try:
-        await comparison.run(is_refused=is_new and await _is_refused(kv, part))
-        report.is_complete = True
-    except KvError as error:
-        report.bad, report.refused = (1, 0) if isinstance(error, InvalidRequest) else (0, 1)
-        report.problems.append(error_text.format_error(error))
-        output.notice(report.problems[0])
+    with output.step("comparing") as step:
+        comparison = _Comparison(kv, job, saved, part, summary, show, window, step, lists_newer=lists_newer)
+        try:
+            await comparison.run(is_refused=is_new and await _is_refused(kv, part))
+            report.is_complete = True
+        except KvError as error:
+            report.bad, report.refused = (1, 0) if isinstance(error, InvalidRequest) else (0, 1)
+            report.problems.append(error_text.format_error(error))
+            output.notice(report.problems[0])
     report.seconds = time.monotonic() - began_s
     restore_part.warn_of_missed(comparison.replicas)
     if report.is_complete and not comparison.has_saved_keys:
@@ -89,7 +91,7 @@ async def _is_refused(kv: Kv, part: Part) -> bool:
 class _Comparison:
     def __init__(
         self, kv: Kv, job: ImportJob, saved: SortedPart, part: Part, summary: Summary,
-        show: Callable[[Difference], None], window: Window | None, *, lists_newer: bool,
+        show: Callable[[Difference], None], window: Window | None, step: Step, *, lists_newer: bool,
     ) -> None:  # fmt: skip
         self._kv = kv
         self._timeout_s = job.timeout
@@ -99,6 +101,7 @@ class _Comparison:
         self._backed_up = summary.snapshot_at or summary.since
         self._show = show
         self._window = window
+        self._step = step
         self._lists_newer = lists_newer
         self._keys = saved.keys()
         self._next = next(self._keys, None)
@@ -159,6 +162,7 @@ class _Comparison:
                 self.counts[self._outcome(saved, live, now_ms)] += 1
             elif live is not None and not restore_part.belongs_to_locks(live):
                 self._note_newer(live)
+        self._step.done += len(batch)
 
     def _note_newer(self, live: Item) -> None:
         self.counts["newer"] += 1

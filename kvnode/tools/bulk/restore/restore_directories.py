@@ -112,9 +112,11 @@ def _build(config: Config, paths: dict[str, Path], state: RestoredState, file: I
             directory.begin_restore(secrets.randbits, backend.name)
         built = list(directories)[:1] if state.is_equal_everywhere else list(directories)
         _write_rows(config, backend, {name: directories[name].rows_path for name in built}, state, file, summary)
-        for name, directory in directories.items():
-            _complete_rows(directories[name if name in built else built[0]].rows_path, directory.rows_path)
-            directory.finish_restore(state.digest)
+        with output.step("copying and syncing", "directories", len(directories)) as step:
+            for name, directory in directories.items():
+                _complete_rows(directories[name if name in built else built[0]].rows_path, directory.rows_path)
+                directory.finish_restore(state.digest)
+                step.done += 1
 
 
 def _write_rows(

@@ -14,6 +14,7 @@ import msgspec
 from xxhash import xxh3_128_digest
 
 from kvclient import InvalidRequest
+from kvnode.tools.admin import output
 from kvnode.tools.bulk.backup import archive
 from kvnode.tools.bulk.restore import restored_state
 
@@ -76,8 +77,10 @@ def sorted_part(file: IO[bytes], store: str, prefix: str) -> Iterator[SortedPart
                 "CREATE TABLE lines (key TEXT, expires_ms INTEGER, fingerprint BLOB, line BLOB);"
                 "CREATE TABLE selected (number INTEGER, key TEXT UNIQUE, etag TEXT);"
             )
-            database.executemany("INSERT INTO lines VALUES (?, ?, ?, ?)", _rows(file, store, prefix))
-            database.execute("CREATE INDEX by_key ON lines (key, expires_ms, fingerprint)")
+            with output.step("sorting the backup", "lines") as step:
+                lines = step.counting(BufferedReader(cast(Any, archive.decompressed(file)), 1 << 20))
+                database.executemany("INSERT INTO lines VALUES (?, ?, ?, ?)", _rows(lines, store, prefix))
+                database.execute("CREATE INDEX by_key ON lines (key, expires_ms, fingerprint)")
             yield SortedPart(database)
     except sqlite3.OperationalError as error:
         raise InvalidRequest(
@@ -85,8 +88,8 @@ def sorted_part(file: IO[bytes], store: str, prefix: str) -> Iterator[SortedPart
         ) from error
 
 
-def _rows(file: IO[bytes], store: str, prefix: str) -> Iterator[tuple[str, int, bytes, bytes]]:
-    for number, line in enumerate(BufferedReader(cast(Any, archive.decompressed(file)), 1 << 20), 1):
+def _rows(lines: Iterator[bytes], store: str, prefix: str) -> Iterator[tuple[str, int, bytes, bytes]]:
+    for number, line in enumerate(lines, 1):
         try:
             entry = restored_state.parse_usual(line) or restored_state.parse(line)
             if entry is not None and entry.store == store and entry.key.startswith(prefix):

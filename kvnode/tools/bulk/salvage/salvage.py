@@ -131,7 +131,8 @@ def salvage(directories: Sequence[Path], path: Path) -> Salvaged:
         try:
             salvage_sources.check_paths(unique, path)
             salvage_sources.check_settings(unique)
-            nodes = {directory: stack.enter_context(stopped.read_stopped(directory)) for directory in unique}
+            with output.step("opening the directories"):
+                nodes = {directory: stack.enter_context(stopped.read_stopped(directory)) for directory in unique}
             salvage_sources.check_node_ids(nodes)
             outdated = salvage_sources.outdated(unique)
             tagged = salvage_sources.tagged_stores(unique)
@@ -150,11 +151,12 @@ def _merge(
     backup = _Backup(Writer(file))
     transactions = Transactions()
     hinted: defaultdict[bytes, list[Entry]] = defaultdict(list)
-    for rows in nodes.values():
-        for name, row in rows.scan_meta(PREFIX):
-            _, key, entry = parse_hint(name, row)
-            if entry:
-                hinted[key].append(entry)
+    with output.step("reading", "hints") as step:
+        for rows in nodes.values():
+            for name, row in step.counting(rows.scan_meta(PREFIX)):
+                _, key, entry = parse_hint(name, row)
+                if entry:
+                    hinted[key].append(entry)
     locked = []
     with output.progress("salvage", None) as advance:
         for count, (key, survivors) in enumerate(_keys(list(nodes.values()), hinted), 1):
@@ -166,8 +168,9 @@ def _merge(
             advance(count, "keys")
     damage = {directory: replace(rows.damage) for directory, rows in nodes.items()}  # a second pass counts it again
     if transactions:
-        for key, survivors in _keys(list(nodes.values()), hinted):
-            transactions.examine(key, survivors)
+        with output.step("examining transactions") as step:
+            for key, survivors in step.counting(_keys(list(nodes.values()), hinted)):
+                transactions.examine(key, survivors)
     for key, survivors, intent in locked:
         backup.add(key, *transactions.resolve(survivors, intent))
     cluster = next(filter(None, map(stopped.cluster_name, nodes)), "")

@@ -5,10 +5,11 @@ from __future__ import annotations
 import io
 import os
 import sys
+import time
 
 import pytest
 
-from kvnode.tools.admin import output
+from kvnode.tools.admin import output, progress_line
 
 
 class Screen(io.StringIO):
@@ -47,6 +48,83 @@ def test_progress_without_a_total_shows_the_count_and_the_status_text(monkeypatc
     with output.progress("repair", None) as advance:
         advance(1768, "of 2,000 ranges")
     assert "1,768 of 2,000 ranges" in screen.getvalue()
+
+
+def visible(written: str) -> list[str]:
+    """Return the lines that a terminal shows after `written`, in which a carriage return overwrites its line."""
+    lines = []
+    for raw in written.split("\n"):
+        line = ""
+        for part in raw.split("\r"):
+            line = part + line[len(part) :]
+        lines.append(line.rstrip())
+    return lines
+
+
+def wait_for(text: str, screen: Screen) -> None:
+    deadline_s = time.monotonic() + 60
+    while text not in screen.getvalue():
+        assert time.monotonic() < deadline_s, screen.getvalue()
+        time.sleep(0.001)
+
+
+@pytest.fixture
+def quick_redraws(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("REDRAW_S", "QUIET_S", "LOG_S"):
+        monkeypatch.setattr(progress_line, name, 0.001)
+
+
+@pytest.mark.usefixtures("quick_redraws")
+def test_a_step_redraws_its_line_and_leaves_only_the_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    screen = Screen()
+    monkeypatch.setattr(sys, "stderr", screen)
+    monkeypatch.setattr(sys, "stdout", screen)
+    with output.step("deleting", total=5000) as step:
+        step.done = 2048
+        wait_for("deleting: 2,048 of 5,000 keys (", screen)
+        output.echo("a")
+        output.notice("b")
+        step.done = 6000
+        wait_for("deleting: 6,000 keys (", screen)
+    assert visible(screen.getvalue()) == ["a", "kvnode: b", ""]
+
+
+def test_a_step_is_erased_before_a_result_enters_a_pipe_and_after_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    screen = Screen()
+    monkeypatch.setattr(sys, "stderr", screen)
+    monkeypatch.setattr(progress_line, "REDRAW_S", 3600)
+    reading, writing = os.pipe()
+    with open(reading) as reader, open(writing, "w") as pipe:
+        monkeypatch.setattr(sys, "stdout", pipe)
+        with output.step("listing"):
+            assert visible(screen.getvalue())[0].startswith("listing (")
+            output.echo("key")
+            assert (visible(screen.getvalue()), reader.readline()) == ([""], "key\n")
+    with pytest.raises(KeyboardInterrupt), output.step("listing"):
+        raise KeyboardInterrupt
+    assert visible(screen.getvalue()) == [""]
+
+
+def test_a_step_stays_on_one_line_and_is_silent_without_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    screen, log = Screen(), io.StringIO()
+    for stream in (screen, log):
+        monkeypatch.setattr(sys, "stderr", stream)
+        with output.step("waiting: n\x1b[2J\n" + "x" * 200):
+            pass
+    assert max(map(len, screen.getvalue().split("\r"))) == 79
+    assert (set("\x1b\n") & set(screen.getvalue()), log.getvalue()) == (set(), "")
+
+
+@pytest.mark.usefixtures("quick_redraws")
+def test_a_server_logs_its_step_instead_of_waiting_for_the_terminal(monkeypatch: pytest.MonkeyPatch, caplog) -> None:
+    screen, log = Screen(), Screen()
+    monkeypatch.setattr(sys, "stderr", screen)
+    monkeypatch.setattr(output.logs, "writer", object)
+    monkeypatch.setattr(caplog.handler, "stream", log)
+    with caplog.at_level("INFO", "kvnode"), output.step("reading") as step:
+        step.done = 7
+        wait_for("reading: 7 keys (", log)
+    assert screen.getvalue() == ""
 
 
 def test_a_notice_during_a_progress_bar_starts_its_own_line(monkeypatch: pytest.MonkeyPatch) -> None:
