@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
-from contextlib import suppress
+import re
+import time
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -16,7 +18,8 @@ from kvnode.local import plan
 from kvnode.local.statefile import LocalError
 from kvnode.server.cluster import unreachable_log
 from kvnode.testing.simulation.world import MAIN
-from kvnode.tools.admin import target
+from kvnode.tools.admin import output, target
+from kvnode.tools.admin.progress_line import Step
 from kvnode.tools.cli.ring import ChangeRequest, send_change
 
 pytestmark = pytest.mark.slow
@@ -325,6 +328,22 @@ def test_a_returned_node_catches_up(site):
     site.run(site.kv.put_many({f"k{number}": bytes(10_000) for number in range(60)}))
     site.start("n2")
     site.reports()
+
+
+@pytest.mark.remedy("is catching up, with", "before you stop another node")
+def test_status_waits_for_a_node_that_is_catching_up_and_shows_what_remains(site, monkeypatch):
+    site.up("[limits]\nrepair_bytes_per_s = 65536")
+    site.stop("n2")
+    site.run(site.kv.put_many({f"k{number}": bytes(10_000) for number in range(30)}))
+    site.start("n2")
+    assert "n2 is catching up" in site.reports()
+    work = Step("", "", None)
+    titles = []
+    monkeypatch.setattr(output, "step", lambda title: nullcontext(work))
+    monkeypatch.setattr(time, "sleep", lambda seconds: (titles.append(work.title), site.wait(1)))
+    assert "catching up" not in site.kvnode("status", "--wait", "600")
+    queued = [int(found[1]) for title in titles if (found := re.match(r"waiting: n2 .* with (\d+) writes?", title))]
+    assert queued[0] > queued[-1]
 
 
 @pytest.mark.remedy("the clock of")

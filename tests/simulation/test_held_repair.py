@@ -58,7 +58,7 @@ async def test_only_a_read_or_a_manual_repair_updates_a_stale_replica(world, fau
         nodes, table = list((await kv.status()).values()), kv._context.router.table
     (warning,) = diagnosis.problems(table, nodes, is_local=True)
     assert warning.startswith("background repair is held on n1, n2, n3")
-    assert diagnosis.is_settled(table, nodes)
+    assert list(diagnosis.unsettled(table, nodes)) == []
     await asyncio.sleep(1)
     assert await stale_keys(world) == unread
     for host in world.hosts[:3]:

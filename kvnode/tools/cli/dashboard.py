@@ -181,6 +181,7 @@ class DashboardBackend:
 
 def _diagnose(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool) -> Stats:
     problems = diagnosis.problems(table, nodes, is_local=is_local, with_tolerance=False)  # "survives" has it
+    problems = diagnosis.concerns(problems, nodes)
     has_quorum = table and diagnosis.has_quorums(table, nodes)
     return {
         "has_quorum": has_quorum,
