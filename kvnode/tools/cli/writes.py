@@ -114,8 +114,8 @@ def _parse_w(text: str | None) -> int | str | None:
 def add(key: str, what: tuple[str, ...], cluster: ClusterOptions, as_json: bool, **bounds: Any) -> None:
     """Add AMOUNT, which may be negative, to the integer under KEY and print the sum. A missing key counts as 0.
 
-    The addition is never applied twice, even after failures. In a counter store any node accepts it, even during a
-    network partition. In a set store the command adds each ELEMENT and prints the resulting set.
+    The addition is never applied twice, even after failures. In a counter store with w = 1, any replica accepts it,
+    even during a network partition. In a set store the command adds each ELEMENT and prints the resulting set.
     """
     given = specified(**bounds)
     print_updated(cluster.use(lambda store: store.add(key, _operand(store.type, what), **given), writes=True), as_json)
