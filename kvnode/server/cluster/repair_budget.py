@@ -15,7 +15,7 @@ from kvclient.wire.status import RepairBudgetStatus
 from kvnode.config import Limits
 from kvnode.core.rate_limiter import SAMPLES_MIN, RateLimiter
 from kvnode.server.metrics import Statistics
-from kvnode.server.runtime import Clock
+from kvnode.server.runtime import Clock, Timers
 
 BYTES_PER_S: Final = 16 << 20
 OPERATIONS_PER_S: Final = 6000
@@ -32,7 +32,8 @@ _WORK_S_MAX: Final = 0.01
 A longer measurement is reduced to this value, because it means that the process was paused.
 """
 _IDLE_REST_S: Final = 0.0005
-"""An idle node's pause after each `_WORK_S_MAX` of transfers. Any pause lets the event loop run its other work."""
+"""An idle node's pause after each `_WORK_S_MAX` of transfers, which lets the event loop run its other work."""
+_TIMER_RESOLUTION_S: Final = 0.001
 _IDLE_SAMPLES_MAX: Final = 1
 """Maximum number of client latency samples per second at which a node still counts as idle.
 
@@ -49,14 +50,17 @@ _BEHIND: Final = 8.0
 class RepairBudget:
     """A node's rate limit for repair traffic. Call `take` or `wait_s` before sending, and `charge` after receiving."""
 
-    def __init__(self, limits: Limits, clock: Clock, statistics: Statistics) -> None:
+    def __init__(self, limits: Limits, clock: Clock, timers: Timers, statistics: Statistics) -> None:
         self._clock = clock
+        self._timers = timers
         self._statistics = statistics
         now_s = clock.monotonic_s()
         self.configure(limits)
         self.is_idle = True
         """Whether the node had next to no client requests in the latest observation."""
         self._rests_until_s = now_s
+        self._awaits_iteration = False
+        """Whether a pause has begun in the current iteration of the event loop."""
         self._worked_s = 0.0
         """How long this node has worked on transfers since its latest pause, while it is idle."""
         self._observed_s = now_s
@@ -123,11 +127,26 @@ class RepairBudget:
             self._worked_s += now_s - began_s
             if self._worked_s >= _WORK_S_MAX:
                 self._worked_s = 0.0
-                self._rests_until_s = max(self._rests_until_s, now_s + _IDLE_REST_S)
+                self._rest_until(now_s + _IDLE_REST_S)
         else:
             self.charge(0, 0)  # the limiter attributes a rise in latency only to repair that it knows of
             rest_s = min(now_s - began_s, _WORK_S_MAX) * min(1.0 / self.limiter.share, _REST_FACTOR_MAX)
-            self._rests_until_s = max(self._rests_until_s, now_s) + rest_s
+            if rest_s > 0.0:
+                self._rest_until(max(self._rests_until_s, now_s) + rest_s)
+
+    def _rest_until(self, until_s: float) -> None:
+        """Pause transfers until that time, and at least until the event loop's next iteration.
+
+        The time alone would not suffice. It passes while the same iteration does other work, such as sending the
+        batch, so the batches of all streams could follow each other before the node reads a request.
+        """
+        self._rests_until_s = max(self._rests_until_s, until_s)
+        if not self._awaits_iteration:
+            self._awaits_iteration = True
+            self._timers.call_soon(self._on_iteration)
+
+    def _on_iteration(self) -> None:
+        self._awaits_iteration = False
 
     def transfer_wait_s(self) -> float:
         """Return the seconds until the next batch of a transfer may start, or 0 if it may now."""
@@ -136,7 +155,7 @@ class RepairBudget:
     def rest_s(self) -> float:
         """Return the seconds that remain of the pause that bulk transfers take after each batch, or 0."""
         rest_s = self._rests_until_s - self._clock.monotonic_s()
-        return rest_s + 0.001 if rest_s > 0.0 else 0.0
+        return max(rest_s, 0.0) + _TIMER_RESOLUTION_S if rest_s > 0.0 or self._awaits_iteration else 0.0
 
     def wait_s(self) -> float:
         """Return the seconds until `take` succeeds again, or 0 if it does now."""

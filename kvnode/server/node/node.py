@@ -269,7 +269,7 @@ class Node:
         issuer = BallotIssuer(identity.node_id, identity.incarnation)
         self.ceiling = ceiling = Ceiling(engine, clock, issuer, limits.max_offset_ms, self.generation)
         self.hlc = hlc = HybridClock(limits.max_offset_ms, writer_id(identity.node_id, identity.incarnation))
-        self.repair_budget = budget = RepairBudget(limits, clock, statistics)
+        self.repair_budget = budget = RepairBudget(limits, clock, runtime.timers, statistics)
         disk = DiskSpace(engine)
         self.usage = StoreUsage(view)
         self.registers = registers = Registers(

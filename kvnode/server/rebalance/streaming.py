@@ -42,6 +42,7 @@ from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.rebalance.batches import Batch, Batches, Selection, digest_of_records
 from kvnode.server.rebalance.stream_order import STREAMS_PER_NODE, StreamOrder
 from kvnode.server.repair.anti_entropy.responder import REPLY_TIMEOUT_S, Delivery, Responder
+from kvnode.server.repair.slices import WAIT_S_MAX
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Clock
@@ -436,11 +437,15 @@ class Streaming:
 
     # -- receiving
 
-    def on_check(self, link: Link, message: m.CheckRows, waited_s: float = 0.0) -> None:
+    def on_check(self, link: Link, message: m.CheckRows) -> None:
         """Compare the digest of a batch of rows that another node offers with this node's own rows (R143).
 
         Reply with the same digest if they match, and otherwise with a hash of each local key in the batch.
         """
+        wait_s_max = WAIT_S_MAX if self._view.membership.is_joint else _CHECK_S / 2
+        self._check(link, message, self._clock.monotonic_s() + wait_s_max)
+
+    def _check(self, link: Link, message: m.CheckRows, waits_until_s: float) -> None:
         number = message.number
         start = message.start
         digest = message.digest
@@ -450,10 +455,10 @@ class Streaming:
         if not self._acceptor.takes(link, number, message.epoch, frees_space=True):
             return
         if not self._batches.holds(digest):
-            if (rest_s := self._budget.rest_s()) and waited_s < _CHECK_S / 2:
-                self._rpcs.pause(partial(self._check_again, link, message, waited_s + rest_s), rest_s)
-                return
             began_s = self._clock.monotonic_s()
+            if (rest_s := self._budget.rest_s()) and began_s < waits_until_s:
+                self._rpcs.pause(partial(self._check_again, link, message, waits_until_s), rest_s)
+                return
             if link.index < 0 or not self._may_fill(partition, link.index, began_s):
                 mark("partition-has-another-sender")
                 link.send(m.Refused(number, codes.BUSY, "another node is streaming this partition"))
@@ -465,9 +470,9 @@ class Streaming:
             self._budget.rest_after(began_s)
         self._responder.reply(link, m.Digest(number, digest), len(digest), 0)
 
-    def _check_again(self, link: Link, message: m.CheckRows, waited_s: float) -> None:
+    def _check_again(self, link: Link, message: m.CheckRows, waits_until_s: float) -> None:
         if link.is_open and not self._rpcs.is_stopped:
-            self.on_check(link, message, waited_s)
+            self._check(link, message, waits_until_s)
 
     def is_filling(self, key: bytes) -> bool:
         """Return whether this node is still receiving its first copy of the partition of a row key."""

@@ -29,7 +29,7 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.storage.group_commit import GroupCommitter
 
 _POLL_S: Final = 0.005
-_WAIT_S_MAX: Final = 5.0
+WAIT_S_MAX: Final = 5.0
 """The longest wait of a batch for its turn, so that clients' writes cannot stop a transfer."""
 
 Batch = m.Hints | m.Records
@@ -103,7 +103,7 @@ class _Slices:
         self._handler = handler
         self._rpcs = gate.rpcs
         self._registers = registers = gate.registers
-        self._waits_until_s = gate.rpcs.batcher.now_s() + _WAIT_S_MAX
+        self._waits_until_s = gate.rpcs.batcher.now_s() + WAIT_S_MAX
         self._link = link
         self._batch = batch
         self._keys = _keys(batch)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from unit.fakes import ManualClock
+import pytest
+from unit.fakes import ManualClock, ManualTimers
 
 from kvnode.config import Limits
 from kvnode.server.cluster.repair_budget import RepairBudget
@@ -35,7 +36,7 @@ def test_recent_latencies_cover_only_the_time_since_the_last_call() -> None:
 def test_repair_slows_down_while_client_latency_is_high() -> None:
     clock = ManualClock(0.0)
     statistics = Statistics(clock)
-    pace = RepairBudget(Limits(), clock, statistics)
+    pace = RepairBudget(Limits(), clock, ManualTimers(clock), statistics)
     for latency_s, expected in ((0.01, 1.0), (0.05, 0.5), (0.05, 0.25)):
         clock.now_s += 0.5
         assert pace.take(100)
@@ -55,7 +56,7 @@ def test_latency_is_evaluated_sooner_when_there_are_more_requests() -> None:
     """
     clock = ManualClock(0.0)
     statistics = Statistics(clock)
-    pace = RepairBudget(Limits(), clock, statistics)
+    pace = RepairBudget(Limits(), clock, ManualTimers(clock), statistics)
     for count, seconds, expected in ((800, 0.25, 0.5), (80, 0.25, 0.5), (80, 0.25, 0.25), (8, 0.5, 0.25)):
         clock.now_s += seconds
         assert pace.take(100)
@@ -70,7 +71,7 @@ def test_latency_is_evaluated_sooner_when_there_are_more_requests() -> None:
 
 def test_background_work_slows_down_while_hints_arrive() -> None:
     clock = ManualClock(0.0)
-    pace = RepairBudget(Limits(), clock, Statistics(clock))
+    pace = RepairBudget(Limits(), clock, ManualTimers(clock), Statistics(clock))
     assert pace.slowness == 1.0
     pace.charge(100)
     assert pace.slowness == 1.0, "only hints slow background work down"
@@ -85,10 +86,10 @@ def test_background_work_slows_down_while_hints_arrive() -> None:
 def test_transfers_have_no_ceiling_by_default_and_keep_to_a_configured_one() -> None:
     """R144: only the rate that is configured applies."""
     clock = ManualClock(0.0)
-    free = RepairBudget(Limits(), clock, Statistics(clock))
+    free = RepairBudget(Limits(), clock, ManualTimers(clock), Statistics(clock))
     assert all(free.take_transfer(1 << 30, 1 << 20) for _ in range(3))
     assert free.take(100), "the other repair keeps its rate"
-    limited = RepairBudget(Limits(repair_operations_per_s=100), clock, Statistics(clock))
+    limited = RepairBudget(Limits(repair_operations_per_s=100), clock, ManualTimers(clock), Statistics(clock))
     assert all(limited.take_transfer(1 << 30, 1) for _ in range(3))
     assert limited.take_transfer(0, 207)
     assert not limited.take_transfer(0, 1)
@@ -99,10 +100,28 @@ def test_transfers_rest_only_on_a_node_with_clients_and_longer_as_their_latency_
     """R144."""
     clock = ManualClock(0.0)
     statistics = Statistics(clock)
-    pace = RepairBudget(Limits(), clock, statistics)
+    timers = ManualTimers(clock)
+    pace = RepairBudget(Limits(), clock, timers, statistics)
     for requests, latency_s, rest_ms in ((0, 0.0, 0), (800, 0.01, 5), (800, 0.05, 9), (800, 0.05, 13), (0, 0.0, 0)):
-        clock.now_s += 1.0
+        timers.advance(1.0)
         _record_replies(statistics, clock, requests, latency_s)
         pace.tick(clock.now_s)
         pace.rest_after(clock.now_s - 0.004)
         assert round(pace.transfer_wait_s() * 1000) == rest_ms
+
+
+@pytest.mark.parametrize("requests", [0, 800])
+def test_a_rest_outlasts_the_iteration_of_the_event_loop_in_which_it_began(requests) -> None:
+    """R144: otherwise the batches of all streams run one after another, and a request waits for all of them."""
+    clock = ManualClock(0.0)
+    statistics = Statistics(clock)
+    timers = ManualTimers(clock)
+    pace = RepairBudget(Limits(), clock, timers, statistics)
+    timers.advance(1.0)
+    _record_replies(statistics, clock, requests, 0.01)
+    pace.tick(clock.now_s)
+    pace.rest_after(clock.now_s - 0.02)
+    clock.now_s += 0.1  # the same iteration encodes and sends the batch
+    assert not pace.take_transfer(0, 0)
+    timers.run_soon()
+    assert pace.take_transfer(0, 0)
