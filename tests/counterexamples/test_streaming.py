@@ -309,6 +309,34 @@ def an_old_row_does_not_come_back() -> None:
         claim(shows_nothing(finished(world, world.get("k", b))), "a deleted value came back")
 
 
+@pytest.mark.reaches("regained-partition-is-empty")
+def an_old_row_does_not_come_back_to_a_partition_that_was_once_emptied() -> None:
+    """The node drops its partition the first time that it loses it, but is cut off the second time."""
+    world = MembershipWorld(4, store=StoreConfig("default", replicas=3, gc_grace_s=60))
+    a, b, c = world.owners("k")
+    (d,) = set(range(4)) - {a, b, c}
+    put(world, b"old", a)
+    world.end()
+
+    def weigh(weight, *indexes):
+        ring = world.membership.ring
+        nodes = [node._replace(weight=weight) if at == c else node for at, node in enumerate(ring.nodes)]
+        world.adopt(membership.begin_change(world.membership, ring._replace(nodes=tuple(nodes)), {}), *indexes)
+        world.run(10.0)
+        assert not world.membership.is_joint
+
+    weigh(0.01, a, b, c, d)
+    weigh(1.0, a, b, c, d)
+    with isolated(world, c):
+        weigh(0.01, a, b, d)
+        applied(world, world.delete("k", a))
+        world.run(300.0)
+        assert all(removed_at(world, index) for index in (a, b, d))
+    weigh(1.0, a, b, c, d)
+    with isolated(world, a):
+        claim(shows_nothing(finished(world, world.get("k", b))), "a deleted value came back")
+
+
 def nothing_is_purged_while_a_ring_is_joint() -> None:
     """J7: the joining node has received the old value, and misses its deletion."""
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60))
@@ -478,6 +506,7 @@ CASES = [
     Case("R42", a_pending_disk_write_is_streamed, mutants.streaming_skips_pending_writes),
     Case("R42", streamed_data_counts_only_once_it_is_durable, mutants.streamed_data_counts_before_sync),
     Case("R42", an_old_row_does_not_come_back, mutants.returning_replica_keeps_old_rows),
+    Case("R42", an_old_row_does_not_come_back_to_a_partition_that_was_once_emptied, mutants.emptied_stays_empty),
     Case("R42", nothing_is_purged_while_a_ring_is_joint, mutants.purge_runs_during_joint_ring),
     Case("R42", a_new_replica_ends_a_purge, mutants.settled_tombstones_are_never_anchored_again),
     Case("R35", the_last_copy_of_a_tombstone_is_purged, mutants.only_the_primary_finishes_a_purge),

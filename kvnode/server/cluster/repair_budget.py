@@ -9,6 +9,7 @@ This module connects the algorithm in `core.rate_limiter` to the node's clock an
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from kvclient.wire.status import RepairBudgetStatus
@@ -59,8 +60,8 @@ class RepairBudget:
         self.is_idle = True
         """Whether the node had next to no client requests in the latest observation."""
         self._rests_until_s = now_s
-        self._awaits_iteration = False
-        """Whether a pause has begun in the current iteration of the event loop."""
+        self._awaits_poll = False
+        """Whether a pause has begun since the event loop last read from its sockets."""
         self._worked_s = 0.0
         """How long this node has worked on transfers since its latest pause, while it is idle."""
         self._observed_s = now_s
@@ -135,18 +136,19 @@ class RepairBudget:
                 self._rest_until(max(self._rests_until_s, now_s) + rest_s)
 
     def _rest_until(self, until_s: float) -> None:
-        """Pause transfers until that time, and at least until the event loop's next iteration.
+        """Pause transfers until that time, and at least until the event loop has read from its sockets.
 
         The time alone would not suffice. It passes while the same iteration does other work, such as sending the
         batch, so the batches of all streams could follow each other before the node reads a request.
         """
         self._rests_until_s = max(self._rests_until_s, until_s)
-        if not self._awaits_iteration:
-            self._awaits_iteration = True
-            self._timers.call_soon(self._on_iteration)
+        if not self._awaits_poll:
+            self._awaits_poll = True
+            # The loop may run one callback before it polls, but it polls before a callback that this one schedules.
+            self._timers.call_soon(partial(self._timers.call_soon, self._on_polled))
 
-    def _on_iteration(self) -> None:
-        self._awaits_iteration = False
+    def _on_polled(self) -> None:
+        self._awaits_poll = False
 
     def transfer_wait_s(self) -> float:
         """Return the seconds until the next batch of a transfer may start, or 0 if it may now."""
@@ -155,7 +157,7 @@ class RepairBudget:
     def rest_s(self) -> float:
         """Return the seconds that remain of the pause that bulk transfers take after each batch, or 0."""
         rest_s = self._rests_until_s - self._clock.monotonic_s()
-        return max(rest_s, 0.0) + _TIMER_RESOLUTION_S if rest_s > 0.0 or self._awaits_iteration else 0.0
+        return max(rest_s, 0.0) + _TIMER_RESOLUTION_S if rest_s > 0.0 or self._awaits_poll else 0.0
 
     def wait_s(self) -> float:
         """Return the seconds until `take` succeeds again, or 0 if it does now."""

@@ -151,6 +151,8 @@ class Streaming:
         """Partitions that still have rows to be dropped."""
         self._unclaimed: deque[int] = deque()
         """The partitions that have rows which this node no longer replicates, and whose cleanup has not started yet."""
+        self._emptied: set[int] = set()
+        """The partitions of which this node has dropped every row in the current ring."""
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
@@ -205,6 +207,9 @@ class Streaming:
 
     def _clear(self, number: int, callback: Callable[[], None]) -> Steps:
         for partition in filter(self._is_new_to_some, range(self._view.partitions)):
+            if partition in self._emptied:  # a scan would step over each removed row that is not compacted yet
+                mark("regained-partition-is-empty")
+                continue
             for rows in self._leftover_rows(partition):
                 for key, key_state in rows:
                     # An eventual write may exist only here, but an old one could revive a purged key (R37).
@@ -228,6 +233,7 @@ class Streaming:
         self._sent.clear()
         self._order = None
         self._filling.clear()
+        self._emptied.clear()
         self._batches.on_epoch()
         if self._view.membership.is_joint:
             self._keys = self._bytes = 0
@@ -615,20 +621,25 @@ class Streaming:
         while self._unclaimed and self._view.membership.number == number:
             partition = self._unclaimed.popleft()
             start = partition_prefix(partition)
+            selection = self._batches.select(partition, lambda it: not it.members & local)
             while start:
                 began_s = self._clock.monotonic_s()
-                batch = self._batches.read(start, self._batches.select(partition, lambda it: not it.members & local))
+                batch = self._batches.read(start, selection)
                 self._budget.rest_after(began_s)
                 yield from self._hand_over(rpc, number, start, batch)
                 if self._view.membership.number != number:
                     return
+                began_s = self._clock.monotonic_s()
                 for key in batch.states:
                     self._registers.drop(key)
+                self._budget.rest_after(began_s)
                 start = batch.following
                 yield from self._pause()
                 if self._view.membership.number != number:
                     return
             self.leaving.remove(partition)
+            if selection is None:
+                self._emptied.add(partition)
         if not self.leaving and self._view.membership.number == number:
             self._engine.put_meta(_LEFT, self._ring_number, sync=False, callback=None)
 

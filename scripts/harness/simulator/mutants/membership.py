@@ -301,6 +301,18 @@ def returning_replica_keeps_old_rows(patch: Patcher) -> None:
     patch.setattr(Streaming, "_start_cleanup", lambda streaming: None)
 
 
+def emptied_stays_empty(patch: Patcher) -> None:
+    """A node takes a partition for empty because it once emptied it, although it has replicated it since."""
+    on_epoch = Streaming.on_epoch
+
+    def mutated(streaming: Streaming) -> None:
+        emptied = set(streaming._emptied)
+        on_epoch(streaming)
+        streaming._emptied |= emptied
+
+    patch.setattr(Streaming, "on_epoch", mutated)
+
+
 def kept_write_is_removed_and_written_again(patch: Patcher) -> None:
     """A returning replica removes an old row, and stores its eventual write in a second step."""
     drop = Registers.drop

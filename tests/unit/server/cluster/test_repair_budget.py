@@ -111,7 +111,7 @@ def test_transfers_rest_only_on_a_node_with_clients_and_longer_as_their_latency_
 
 
 @pytest.mark.parametrize("requests", [0, 800])
-def test_a_rest_outlasts_the_iteration_of_the_event_loop_in_which_it_began(requests) -> None:
+def test_a_rest_lasts_until_a_later_iteration_of_the_event_loop(requests) -> None:
     """R144: otherwise the batches of all streams run one after another, and a request waits for all of them."""
     clock = ManualClock(0.0)
     statistics = Statistics(clock)
