@@ -9,7 +9,9 @@ from kvnode.faults.sites import Site, shown
 
 LAST_MAX: Final = 3
 
-Kind = Literal["delay", "refusal", "lost request", "lost reply", "lost lock", "crash", "stale read", "slow write"]
+Kind = Literal[
+    "delay", "refusal", "lost request", "lost reply", "lost lock", "crash", "stale read", "slow write", "expiry"
+]
 _TEXTS: Final[dict[Kind | None, str]] = {
     "delay": "{call} was delayed",
     "refusal": "{call} was refused with {error}",

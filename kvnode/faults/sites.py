@@ -41,6 +41,10 @@ class SiteCall(NamedTuple):
     key: str
     callers: tuple[int, ...]
     """The thread or task, and then those that wait for it. A later thread or task has a higher number."""
+    library_line: str = ""
+    """As in `Origin`. Only a sweep tells calls apart by this and by `variant`."""
+    variant: str = ""
+    """What sets a call of the gateway or the command line apart from others, such as "with a condition"."""
 
 
 def shown(line: str) -> str:

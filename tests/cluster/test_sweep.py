@@ -17,6 +17,7 @@ import kvclient.sync
 from kvnode import LocalCluster
 from kvnode.testing.injection.aimed.trace import HOLD_S_MAX
 from kvnode.tools.chaos.run import Plan
+from kvnode.tools.chaos.sweep.report import Report
 from kvnode.tools.chaos.sweep.runner import CutShortError, Findings, started
 from kvnode.tools.chaos.sweep.trials import Sweep
 
@@ -84,9 +85,12 @@ def test_the_command_names_the_fault_and_repeats_its_run_with_the_same_stdin(tmp
     done = kvnode("chaos", "--sweep", "--nodes=1", "--", sys.executable, "shop.py", stdin=b"tea\n", cwd=tmp_path)
     assert done.returncode == 6, done.stdout + done.stderr
     assert "only the temporary cluster is reset" in done.stderr.splitlines()[0]
-    headline, line, _, last_line, repeat, *_ = done.stdout.splitlines()
+    headline, line, reason, last_line, remedy, repeat, *rest = done.stdout.splitlines()
     assert headline == "`shop.py` fails if the reply to `incr` at shop.py:4 is lost."
     assert line == '    shop.py:4: count = kv.incr("charges").value'
+    assert reason.startswith("The write was applied, but the call raised `OutcomeUnknown`.")
+    assert "`operation_id`" in remedy
+    assert any(each.startswith("Not tried: stale read") for each in rest)
     assert last_line == "    <b>charged 2"
     assert "&lt;b&gt;charged 2" in (tmp_path / "kvnode-chaos.html").read_text()
 
@@ -196,6 +200,92 @@ def test_an_error_of_the_gateway_excuses_a_failure_unless_it_is_an_items(sweep_o
     sweep = sweep_of(GATEWAY + calls)
     assert attempt(sweep, "refusal", "(tea)").verdict.result == "stopped"
     assert attempt(sweep, "refusal", "(milk)").verdict.result == "failed"
+
+
+def test_the_gateway_has_own_sites_for_a_key_that_exists_and_for_a_condition(sweep_of):
+    source = """
+        import json
+        def post(path, body):
+            return urlopen(STATE + path, json.dumps(body).encode()).read()
+        for item in ({"key": "optout-bob"}, {"key": "optout-eve", "options": {"concurrency": "first-write"}}):
+            post("", [{"value": 1, **item}])
+            request = {**item, "key": "log-" + item["key"], "value": 1}
+            post("/transaction", {"operations": [{"operation": "upsert", "request": request}]})
+        items = json.loads(post("/bulk?consistency=strong", {"keys": ["optout-ada", "optout-bob"]}))
+        sys.exit(not items[1].get("data"))
+    """
+    sweep = sweep_of(GATEWAY + dedent(source))
+    assert {(each.aim.site.method, each.aim.site.variant) for each in sweep.trials} == {
+        ("put", ""),
+        ("put", "with a condition"),
+        ("transact", ""),
+        ("transact", "with a condition"),
+        ("get", ""),
+        ("get", "of a key that exists"),
+    }
+    assert attempt(sweep, "refusal", "of a key that exists").verdict.result == "failed"
+
+
+LIBRARY = """\
+def accept(kv, code):
+    kv.put("attempts", 1)
+    try:
+        kv.put(f"used/{code}", True)
+    except Exception:
+        pass
+"""
+
+
+def test_each_line_of_a_library_is_a_site_and_the_report_names_it_with_the_key(sweep_of, tmp_path):
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/codes.py").write_text(LIBRARY)
+    sweep = sweep_of("""
+        sys.path.append(os.path.abspath("site-packages")); import codes
+        codes.accept(kv, 123)
+        assert kv.exists("used/123", consistency="strong")
+    """)
+    attempt(sweep, "refusal", "codes.py:4")
+    [failure] = Report("shop.py", str, sweep.trials).failures()
+    assert failure.headline == "`shop.py` fails if `put` at shop.py:3 through codes.py:4 is refused."
+    assert failure.source == [
+        "shop.py:3: codes.accept(kv, 123)",
+        'codes.py:4: kv.put(f"used/{code}", True)',
+        "key: 'used/123'",
+    ]
+
+
+def test_only_a_key_that_has_a_ttl_can_expire_before_a_call(sweep_of):
+    sweep = sweep_of("""
+        counters = kv.store("counters")
+        kv.put("a", 1, ttl=600); kv.put("b", 1); kv.touch("b", 600); counters.add("c", 1, ttl=600)
+        kv.put("d", 1); kv.put("e", 1, ttl=600); kv.put("f", 1, ttl=600); kv.put("g", 1, ttl=600)
+        kv.put("e", 2); kv.touch("f", "never"); kv.delete("g")
+        assert kv.get("a")
+        assert kv.incr("b").value == 2
+        assert counters.get("c")
+        kv.get("d"); kv.get("e"); kv.get("f"); kv.get("g"); kv.count("a")
+    """)
+    assert {each.aim.site.line[-2:] for each in sweep.trials if each.aim.kind == "expiry"} == {":5", ":6", ":7", ":8"}
+    for line in ("shop.py:6", "shop.py:7", "shop.py:8"):
+        trial = attempt(sweep, "expiry", line)
+        assert (trial.verdict.result, trial.findings) == ("failed", Findings())
+
+
+@pytest.mark.parametrize("module", ["pytest", "unittest"])
+def test_a_function_that_returns_its_failure_fails_a_test_that_expects_success(sweep_of, module, monkeypatch):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    source = """
+        import unittest
+        def save():
+            try:
+                return kv.put("name", "ada")
+            except KvError:
+                return None
+        class Shop(unittest.TestCase):
+            def test_save(self):
+                self.assertTrue(save())
+    """
+    assert attempt(sweep_of(source, "-m", module), "refusal").verdict.result == "failed"
 
 
 # Bob's worker begins when Ada's write is held, or else when she is done, whatever the machine's speed.

@@ -65,7 +65,8 @@ class _Outer:
 class _Request:
     """A request to the gateway. It counts as one call at each of its sites, and gets at most one fault."""
 
-    sites: set[Site] = field(default_factory=set)
+    sites: set[tuple[Site, str]] = field(default_factory=set)
+    """Each has the `variant` of its call."""
     has_fault: bool = False
 
 
@@ -160,15 +161,24 @@ class Injector(ObserverWrapper):
         lease = next((each for each in held if each.is_in_use), None)
         if lease is not None and "lost reply" in possible:
             possible = (*possible, "lost lock")
-        call = _site_call(faults, method, origin, key)
+        call = self._site_call(faults, method, origin, key)
         served = current_request.served.get()
         request = _Request() if served is None else _requests.setdefault(served, _Request())
-        if request.has_fault or call.site in request.sites:
+        if request.has_fault or (call.site, call.variant) in request.sites:
             return None
         kind = faults.draw(call, possible)
-        request.sites.add(call.site)
+        request.sites.add((call.site, call.variant))
         request.has_fault = kind is not None
         return kind and self.disturbance(faults, self._context, kind, call, lease)
+
+    def _site_call(self, faults: CallFaults, method: str, origin: Origin, key: object) -> SiteCall:
+        if isinstance(key, Mapping):  # a transaction
+            key = min(map(str, key), default="")
+        name = key if isinstance(key, str) else ""
+        line = origin.site
+        if origin.is_anonymous and name:
+            line += f" ({faults.family(line, name)})"
+        return SiteCall(Site(line, method, origin.called_from), name, origin.callers, origin.library_line)
 
     def _wrap_call(self, store: Store, method: str) -> Callable[..., Any]:
         real = getattr(store, method)
@@ -332,16 +342,6 @@ class Injector(ObserverWrapper):
     def transaction(self, lease: Lease | None, timeout_s: float) -> TransactionObserver:
         """Disturb an `atomically` or a `snapshot`."""
         return _Transaction(self, self.inner.transaction(lease, timeout_s), lease, timeout_s)
-
-
-def _site_call(faults: CallFaults, method: str, origin: Origin, key: object) -> SiteCall:
-    if isinstance(key, Mapping):  # a transaction
-        key = min(map(str, key), default="")
-    name = key if isinstance(key, str) else ""
-    line = origin.site
-    if origin.is_anonymous and name:
-        line += f" ({faults.family(line, name)})"
-    return SiteCall(Site(line, method, origin.called_from), name, origin.callers)
 
 
 def _waits_for_peers(store: Store, method: str, options: Arguments) -> bool:

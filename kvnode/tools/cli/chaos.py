@@ -86,7 +86,7 @@ def _split(context: click.Context, parameter: click.Parameter, values: tuple[str
     callback=_split,
     help=f"The kinds of fault. `{CALLS}` delays and fails the program's own calls, which tests its error handling, and"
     f" `{ALL}` is every kind. Default: {', '.join(KINDS)}. A sweep takes the names in its report instead, such as"
-    " 'lost reply,refusal', and tries all of them by default.",
+    " 'lost reply,refusal', and by default tries all of them but `expiry`.",
 )
 @click.option(
     "--http-port",
@@ -169,8 +169,9 @@ def chaos(
     ends the run early, and still reports.
 
     With --sweep, the nodes stay healthy, and each run has empty stores and one fault at one call: an error, a slow
-    write, a lost lock, a crash or a stale read. The verdict rests on the program's exit code, so let the program check
-    its own data. Only the temporary cluster is reset, so the program's other effects are repeated.
+    write, a lost lock, a crash or a stale read. With --faults expiry, a key's TTL ends early. The verdict rests on the
+    program's exit code, so let the program check its own data. Only the temporary cluster is reset, so the program's
+    other effects are repeated.
 
     \b
     Example:
@@ -348,7 +349,7 @@ def _sweep_exit_code(report: Report, *, fail_on_anomalies: bool) -> tuple[int, l
     code = next((code for code, found in problems.items() if found), 0)
     sections = [each for found in problems.values() for each in found]
     passed = Section(f"`{report.program}` passed the sweep. {report.summary()}", PASSED, result="passed")
-    return code, [*(sections or [passed]), *([] if fail_on_anomalies else report.anomalies())]
+    return code, [*(sections or [passed]), *report.possible_races(), *([] if fail_on_anomalies else report.anomalies())]
 
 
 def _command_for_run(name: str) -> str:

@@ -74,7 +74,7 @@ def _command() -> str:
 
 
 def full_origin() -> Origin:
-    """Return `origin` with its `called_from`, which costs a walk of the whole stack."""
+    """Return `origin` with its `called_from` and `library_line`, which cost a walk of the whole stack."""
     found = origin()
     if found.is_anonymous or found is inherited.get():
         return found
@@ -84,7 +84,8 @@ def full_origin() -> Origin:
     outwards = list(dropwhile(lambda frame: _site([frame]) != found.site, frames))
     # A test runner or a framework is no caller that the user would recognize.
     own = (frame for frame in _beyond_function(outwards) if not _source(frame.f_code.co_filename)[1])
-    return found._replace(called_from=_site(own))
+    in_library = frames[: len(frames) - len(outwards)]
+    return found._replace(called_from=_site(own), library_line=_site(in_library))
 
 
 def _stack(frame: FrameType) -> Iterator[FrameType]:
@@ -214,12 +215,6 @@ def package_frames(stack: list[FrameType]) -> list[FrameType]:
     loops = {each for each in owners if isinstance(each, asyncio.AbstractEventLoop)}
     suspended = [frame for loop in loops for task in asyncio.all_tasks(loop) for frame in _suspended(task)]
     return [frame for frame in stack + suspended if _source(frame.f_code.co_filename)[1]]
-
-
-def is_package_thread() -> bool:
-    """Return whether this thread runs an installed package's function, such as a web server's loop or worker."""
-    sources = [_source(frame.f_code.co_filename) for frame in _running(sys._getframe(1), None)]
-    return next((is_installed for file, is_installed in reversed(sources) if file), False)
 
 
 @lru_cache(maxsize=4096)

@@ -48,6 +48,8 @@ class Origin(NamedTuple):
     """Whether the gateway or the command line makes the call, for callers that cannot be told apart."""
     called_from: str = ""
     """The line that called the function of `site`. Only `callers.full_origin` looks for it."""
+    library_line: str = ""
+    """The line of an installed package that makes the call for `site`, if any. It too needs `callers.full_origin`."""
 
 
 class Settings(NamedTuple):

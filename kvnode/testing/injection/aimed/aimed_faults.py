@@ -22,7 +22,7 @@ from kvnode.faults.injections import Kind
 from kvnode.testing.history.recording import callers
 from kvnode.testing.injection.aimed import handling, runners
 from kvnode.testing.injection.aimed.dapr_locks import LOCKS, UNLOCKS, DaprLocks
-from kvnode.testing.injection.aimed.stale_reads import KeyStates, Stale
+from kvnode.testing.injection.aimed.key_states import KeyStates, Stale
 from kvnode.testing.injection.aimed.trace import (
     ANONYMOUS,
     CURRENT,
@@ -52,7 +52,10 @@ class Details:
     is_delete: bool = False
     is_create: bool = False
     w: int = 0
+    variant: str = ""
     stale: Stale | None = None
+    expire: Step[bool] | None = None
+    """Ends the key's life, and returns whether it still had a TTL. This is None unless the key was given one."""
     id_lifetime_s: float = inf
     """For how long the call's operation id is valid."""
 
@@ -110,9 +113,11 @@ class AimedFaults(CallFaults):
         kinds: list[Kind] = [kind for kind in possible if kind != "delay"]  # only random faults include delays
         if "lost reply" in possible:  # only writes can lose their reply
             kinds += self._faults_before_write(call.site.line, given, is_anonymous=is_anonymous)
+        if given.expire is not None and not call.site.line.startswith(LOCKS + UNLOCKS):
+            kinds.append("expiry")  # that of a Dapr lock is a lost lock
         traced = Call(
             at_s=runtime.monotonic_s(),
-            site=SweepSite(*call.site, test=test.name),
+            site=SweepSite(*call.site, test=test.name, library_line=call.library_line, variant=call.variant),
             name=given.name,
             process=ANONYMOUS if is_anonymous else os.getpid(),
             callers=call.callers,

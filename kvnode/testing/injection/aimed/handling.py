@@ -18,7 +18,8 @@ But a framework can turn the error into a result, and a test then fails its asse
     assert response.status_code == 200
 
 No list of frameworks is needed to recognize this. The functions of installed packages that were in progress at the
-fault have ended since, and their variables still hold the response, or the exception that they have caught.
+fault have ended since, and their variables still hold the response, or the exception that they have caught. The later
+calls then decide. The response's status does not, because a form or a GraphQL reply reports its error with 200.
 """
 
 from __future__ import annotations
@@ -30,7 +31,6 @@ from asyncio import CancelledError
 from collections.abc import Sequence
 from contextlib import suppress
 from contextvars import Context, ContextVar
-from http import HTTPStatus
 from inspect import getattr_static
 from types import FrameType
 from typing import Any, Final, NamedTuple
@@ -55,8 +55,6 @@ class Stack(NamedTuple):
     is_handling: bool
     """Whether the caller cleans up: after the injected error, after a cancellation, or at the interpreter's exit."""
     is_main_thread: bool
-    may_serve_request: bool
-    """False in a thread of the program's own, such as a job's. A response at that time says nothing about the call."""
 
 
 inherited: Final[ContextVar[Stack | None]] = carried(ContextVar("the stack of the program's call", default=None))
@@ -70,7 +68,7 @@ def stack() -> Stack:
     # Python marks the main thread as ended before it runs the `atexit` functions in it.
     is_exit_handler = is_main_thread and not threading.main_thread().is_alive()
     is_handling = is_exit_handler or isinstance(error, CancelledError) or is_injected(error)
-    return inherited.get() or Stack(is_handling, is_main_thread, is_main_thread or callers.is_package_thread())
+    return inherited.get() or Stack(is_handling, is_main_thread)
 
 
 def copy_context() -> Context:
@@ -92,14 +90,15 @@ def mark(error: BaseException) -> None:
 def report_uncaught(trace: Trace) -> None:
     """Let the trace know later which exception has ended this test or process. Call this when the fault happens."""
     call = stack()
-    packages = callers.package_frames([frame for _, frame in runners.main_frames()]) if call.may_serve_request else []
+    packages = callers.package_frames([frame for _, frame in runners.main_frames()]) if call.is_main_thread else []
 
     def report(error: BaseException | None) -> None:
         if error is None:
             return
         meaning = meaning_of(error, packages, is_main_thread=call.is_main_thread)
-        # A handler may have retried before it raised this exception. Under unittest, release 0.11 found such a retry.
-        # Elsewhere it passed a handler that undoes its write, which looks the same. The manual states both results.
+        # A handler may have retried, and so charged twice, before it raised an exception of its own. Only the later
+        # calls show that. They also blame a handler that undoes its write with the same call, so this is a trade-off.
+        # The manual promises the stricter verdict under unittest, and the milder one elsewhere.
         if meaning == "gave up" and runner == "unittest" and not _is_fault(error):
             meaning = "nothing"
         trace.add(Uncaught(meaning))
@@ -116,16 +115,12 @@ def meaning_of(error: BaseException, packages: Sequence[FrameType], *, is_main_t
         return "gave up" if is_injected(error) else "nothing"
     if is_injected(error):  # the error's handler may have given up, or may have retried and failed its check
         return "nothing"
+    if not is_main_thread:  # another thread can pass the error on only as a result, about which an assertion may fail
+        return "nothing"
     variables = [(frame, value) for frame in packages for value in list(frame.f_locals.values())]
-    if any(_has_caught(frame, value) for frame, value in variables):  # as click's `CliRunner` does
-        return "nothing"
-    status = max((_http_status(value) for _, value in variables), default=0)
-    if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.TOO_MANY_REQUESTS:  # both say "try again"
-        return "nothing"
-    if status >= HTTPStatus.MULTIPLE_CHOICES:  # a 404 may report the error, or may mistake it for a missing key
-        return "unclear"
-    # Another thread can pass the error on only as a result, about which an assertion may then fail.
-    return "went on" if status or is_main_thread else "nothing"
+    # So can a web framework, or a package that keeps the exception, as click's `CliRunner` does.
+    is_result = any(_is_response(value) or _has_caught(frame, value) for frame, value in variables)
+    return "nothing" if is_result else "went on"
 
 
 def _has_caught(frame: FrameType, value: Any) -> bool:
@@ -135,18 +130,18 @@ def _has_caught(frame: FrameType, value: Any) -> bool:
     return value.__traceback__ is not None and value.__traceback__.tb_frame is frame and is_injected(value)
 
 
-def _http_status(value: Any) -> int:
-    """Return the status of an HTTP response, or 0 for any other value."""
+def _is_response(value: Any) -> bool:
+    """Return whether `value` is an HTTP response."""
     if issubclass(type(value), type):  # a class has only a default status
-        return 0
+        return False
     with suppress(Exception):  # it may be any object, with any property
         # The static lookup leaves lazy objects alone.
         if getattr_static(value, "status_code", None) is not None:
-            return int(value.status_code)
+            return int(value.status_code) > 0
         # Many other objects have a `status`, and that of Celery's results would make a call.
         if getattr_static(value, "headers", None) is not None:
-            return int(value.status)
-    return 0
+            return int(value.status) > 0
+    return False
 
 
 def _is_fault(error: BaseException) -> bool:

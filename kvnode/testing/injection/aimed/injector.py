@@ -1,4 +1,4 @@
-"""Extends the injector of random faults for a sweep: it can crash a process, hold a write, or give a stale value.
+"""Extends the injector of random faults for a sweep: it adds crashes, held writes, stale reads and expiries.
 
 It also notes when an error reaches the program, which one for a single key of a batch may never do.
 """
@@ -20,14 +20,16 @@ from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.updates.update import Update
 from kvclient.recording import Step, TransactionObserver
 from kvclient.wire.client_messages import CHECK_ABSENT
+from kvnode.faults.call_faults import CallFaults
 from kvnode.faults.injections import Kind
+from kvnode.faults.sites import SiteCall
 from kvnode.testing.history.recording import callers, connections
 from kvnode.testing.history.recording.calls import Arguments, CallObserver
 from kvnode.testing.history.recording.recorder import CRDTS
-from kvnode.testing.history.recording.records import Entry
-from kvnode.testing.injection.aimed import handling, stale_reads
+from kvnode.testing.history.recording.records import Entry, Origin
+from kvnode.testing.injection.aimed import handling, key_states
 from kvnode.testing.injection.aimed.aimed_faults import AimedFaults, Details, details
-from kvnode.testing.injection.aimed.trace import CURRENT
+from kvnode.testing.injection.aimed.trace import CURRENT, Answer
 from kvnode.testing.injection.disturbance import Disturbance
 from kvnode.testing.injection.injector import Injector, attach, refused
 from kvnode.util import current_request
@@ -35,6 +37,7 @@ from kvnode.util import current_request
 copy_context = handling.copy_context
 
 _DELETES: Final = ("delete", "delete_many", "delete_prefix")
+_PREFIX_CALLS: Final = ("count", "delete_prefix")
 _BULK_GETS: Final = ("POST /v1.0/state", "PUT /v1.0/state", "gRPC GetBulkState")
 """The requests whose reply is successful even if a `get` fails."""
 T = TypeVar("T")
@@ -54,6 +57,8 @@ def _opened(directory: Path, process: int) -> AimedFaults:
 
 class _SweepDisturbance(Disturbance):
     async def read(self, step: Step[T], timeout_s: float, *, needs_quorum: bool) -> T:
+        if self.kind == "expiry":
+            return await self._after_expiry(step)
         if self.kind != "stale read":
             return await super().read(step, timeout_s, needs_quorum=needs_quorum)
         self.note()
@@ -65,6 +70,8 @@ class _SweepDisturbance(Disturbance):
         return cast(T, given.stale.item is not None if given.method == "exists" else given.stale.item)
 
     async def write(self, step: Step[T], timeout_s: float, error: OutcomeUnknown, *, needs_quorum: bool) -> T:
+        if self.kind == "expiry":
+            return await self._after_expiry(step)
         # Without a holder, the lost lock is a Dapr lock.
         if self.kind == "slow write" or (self.kind == "lost lock" and self.holder is None):
             self.note()
@@ -76,6 +83,34 @@ class _SweepDisturbance(Disturbance):
             finally:
                 os.kill(os.getpid(), signal.SIGKILL)
         return await super().write(step, timeout_s, error, needs_quorum=needs_quorum)
+
+    async def _after_expiry(self, step: Step[T]) -> T:
+        expire = cast(Details, details.get()).expire
+        assert expire is not None
+        if await expire():
+            self.note()
+        else:
+            self.put_back()
+        return await step()
+
+
+async def _expire(store: Store, key: str) -> bool:
+    """Delete a key from every replica, and return True, unless the key is gone or has lost its TTL."""
+    with suppress(KvError):  # such as a conflict with another caller, whose value may be permanent
+        item = await store.get(key, consistency="strong", max_age=0)
+        if item is not None and item.expires_at is not None:
+            etag = item.etag if store.type == "value" else None  # a CRDT takes no condition
+            replicas = store._defaults.settings.replicas
+            await store.delete(key, etag=etag, consistency="strong", concurrency="last-write", w=replicas)
+            return True
+    return False
+
+
+def _has_condition(operations: object) -> bool:
+    """Return whether any step of a transaction on several keys has an ETag or creates its key."""
+    values = operations.values() if isinstance(operations, Mapping) else ()
+    steps = (step for value in values for step in (value if isinstance(value, list) else [value]))
+    return any(getattr(step, "etag", None) or getattr(step, "create", None) for step in steps)
 
 
 class SweepInjector(Injector):
@@ -104,7 +139,7 @@ class SweepInjector(Injector):
     def _note_answer(self, entry: Entry, wrote: Item | None) -> None:
         if not entry.origin.is_lock and entry.excluded != CRDTS:
             w = (details.get() or Details()).w
-            self._aimed.trace.add(stale_reads.answer_of(entry, self._context.pool.client_id, wrote, w))
+            self._aimed.trace.add(key_states.answer_of(entry, self._context.pool.client_id, wrote, w))
 
     def _wrap_call(self, store: Store, method: str) -> Callable[..., Any]:
         disturbed = super()._wrap_call(store, method)
@@ -118,10 +153,17 @@ class SweepInjector(Injector):
             if (request := current_request.served.get()) and isinstance(key, str):
                 self._aimed.dapr_locks.note(request.name, store, method, key, result)
             if method == "update" and options.get("operation_id") is not None and store.type == "value":
-                self._aimed.trace.add(stale_reads.answer_of_update(store, result, given.w))
+                self._aimed.trace.add(key_states.answer_of_update(store, result, given.w))
+            elif store.type != "value" and given.name and (given.is_delete or isinstance(result, Item)):
+                presence = "absent" if given.is_delete else key_states.presence_of(result)  # no history records a CRDT
+                self._aimed.trace.add(Answer(given.name, self._context.pool.client_id, presence=presence))
             return result
 
         return call
+
+    def _site_call(self, faults: CallFaults, method: str, origin: Origin, key: object) -> SiteCall:
+        call = super()._site_call(faults, method, origin, key)
+        return call._replace(variant=(details.get() or Details()).variant) if origin.is_anonymous else call
 
     async def update(self, submit: Callable[[Any], Awaitable[Any]], call: Update) -> Any:
         """Submit an update, but not before an earlier one of this client and key that is held back."""
@@ -173,6 +215,15 @@ class SweepInjector(Injector):
             elif method in ("get", "exists") and isinstance(key, str) and not options.get("explain"):
                 plan = store._defaults.read_plan(method, options)
                 given.stale = self._aimed.keys.stale(store, key, plan)
+        presence = self._aimed.keys.presence(name)
+        if presence == "expiring" and method not in _PREFIX_CALLS:
+            given.expire = partial(_expire, store, cast(str, key))
+        # The gateway sees no lines. But a failed read matters most if the key exists, and a save without a condition
+        # comes from other code than a save with one.
+        if given.is_create or options.get("etag") or (method == "transact" and _has_condition(key)):
+            given.variant = "with a condition"
+        elif method == "get" and presence != "absent":
+            given.variant = "of a key that exists"
         return given
 
     async def _possible(self, store: Store, method: str, options: Arguments) -> Sequence[Kind]:

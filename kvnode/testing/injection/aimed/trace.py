@@ -11,6 +11,7 @@ The gateway outlives the runs, so the link `CURRENT` in the sweep's own director
 
 from __future__ import annotations
 
+import os
 from _thread import RLock
 from collections.abc import Collection
 from contextlib import suppress
@@ -31,20 +32,33 @@ BYTES_MAX: Final = 64 << 20
 HOLD_S_MAX: Final = 4.0
 """The longest time for which a fault is held back. Many HTTP clients give up after five seconds."""
 
-Meaning = Literal["gave up", "went on", "unclear", "nothing"]
+Meaning = Literal["gave up", "went on", "nothing"]
 """What an exception shows about the program's reaction to the fault. If it shows nothing, the later calls decide."""
+Presence = Literal["absent", "permanent", "expiring"]
+"""Whether a key exists, and whether it has a TTL."""
 
 
 class SweepSite(NamedTuple):
-    """A `Site` within one test. Its calls share one run for each fault."""
+    """A `Site` within one test, refined by the fields of `SiteCall`. Its calls share one run for each fault."""
 
     line: str
     method: str
     called_from: str = ""
     test: str = ""
+    library_line: str = ""
+    variant: str = ""
+
+    @property
+    def shown_library_line(self) -> str:
+        """The library's line without the directory in which it is installed, such as "axes/cache.py:40"."""
+        return shown(self.library_line.rpartition(f"-packages{os.sep}")[2])
 
     def __str__(self) -> str:
         text = str(Site(self.line, self.method, self.called_from))
+        if self.library_line:
+            text += f" through {self.shown_library_line}"
+        if self.variant:
+            text += f" {self.variant}"
         return f"{text} in {shown(self.test)}" if self.test else text
 
 
@@ -84,6 +98,11 @@ class Call(Struct, array_like=True, tag=True):
     def caller(self) -> tuple[int, ...]:
         """The process, and its thread or task."""
         return self.process, *self.callers[:1]
+
+    @property
+    def place(self) -> SweepSite:
+        """The site without its variant, which a fault can change although a later call comes from the same code."""
+        return self.site._replace(variant="")
 
     def is_held_by(self, kind: Kind) -> bool:
         """Return whether this fault holds the write until the other callers are quiet.
@@ -132,6 +151,8 @@ class Answer(Struct, array_like=True, tag=True):
     """The number of replicas that certainly have that write, or else the state that the call has found."""
     item: tuple[bytes, int, int] | None = None
     """Its content and its times of expiry and creation, or None for a delete."""
+    presence: Presence | None = None
+    """The state in which it has left the key, or None if it has changed nothing."""
 
 
 Event = Call | Hit | Held | Delivery | Uncaught | Answer

@@ -14,11 +14,10 @@ from kvnode.tools.admin import output
 from kvnode.tools.chaos.run import why_no_calls
 from kvnode.tools.chaos.sweep.report import Report, Section, condition
 from kvnode.tools.chaos.sweep.runner import CutShortError, Runner
-from kvnode.tools.chaos.sweep.trials import ORDER, Sweep, Trial
-from kvnode.tools.chaos.sweep.verdict import NO_RACE
+from kvnode.tools.chaos.sweep.trials import DEFAULT_KINDS, Sweep, Trial
 from kvnode.util.sanitize import sanitize_line
 
-_COLOURS = {"passed": "green", "failed": "red", "unclear": "yellow"}
+_COLOURS = {"passed": "green", "failed": "red", "unclear": "yellow", "not tested": "yellow"}
 
 
 def carry_out(runner: Runner, report: Report, *, only: str | None, keep_going: bool) -> None:
@@ -29,7 +28,9 @@ def carry_out(runner: Runner, report: Report, *, only: str | None, keep_going: b
         report.trials = sweep.trials
         report.first_findings = sweep.findings
         if sweep.failed_without_fault is None and not sweep.baseline.doubt:
-            _attempt_all(sweep, sweep.chosen(only, runner.plan.kinds or ORDER), keep_going=keep_going)
+            report.calls = sweep.baseline.calls()
+            report.kinds = runner.plan.kinds or DEFAULT_KINDS
+            _attempt_all(sweep, sweep.chosen(only, runner.plan.kinds), keep_going=keep_going)
         report.obstacle = _obstacle(sweep, runner, report.program)
     except CutShortError as error:
         report.obstacle = Section(str(error))
@@ -67,7 +68,7 @@ def _obstacle(sweep: Sweep, runner: Runner, program: str) -> Section | None:
         return Section(f"`{program}` fails without any fault.", reason, run.output)
     if sweep.baseline.doubt:
         return Section(f"The sweep cannot test `{program}`.", sweep.baseline.doubt, sweep.baseline.output)
-    if not any(each.is_injected for each in sweep.trials):
+    if not any(each.hit for each in sweep.trials):
         if not sweep.trials:
             remedy = why_no_calls(runner.first_report)
         elif runner.plan.kinds and all(each.is_skipped for each in sweep.trials):
@@ -75,9 +76,10 @@ def _obstacle(sweep: Sweep, runner: Runner, program: str) -> Section | None:
         else:
             remedy = "let the program make the same calls in each run"
         return Section(f"The sweep proved nothing, because it injected no fault: {remedy}.")
-    results = {each.verdict for each in sweep.trials if each.is_injected}
+    results = {each.verdict for each in sweep.trials if each.hit}
     # The exit code of a whole sweep is promised to be 0 if it has injected an error, even one that stays untested.
-    if all(each.result == "not tested" for each in results) and (runner.plan.kinds or results <= {*NO_RACE.values()}):
+    is_chosen = runner.plan.kinds or all(each.may_be_delay for each in results)  # the latter as with --only
+    if is_chosen and all(each.result == "not tested" for each in results):
         return Section("The sweep proved nothing, because it could test none of the chosen faults: choose others too.")
     recording = recording_of(runner.first_report)
     if recording.has_unrecorded_client or recording.has_unrecorded_write:
@@ -98,12 +100,14 @@ def show(report: Report, sections: Sequence[Section], *, err: bool) -> None:
 
     for section in sections:
         say(section.headline, _COLOURS[section.result])
-        if section.source:
-            output.echo(f"    {section.source}", err=err)
+        for line in section.source:
+            output.echo(f"    {line}", err=err)
         if section.reason:
             say(section.reason + (" Its last lines:" if section.output else ""))
         for line in section.output:
             output.echo(f"    {line}", err=err)
+        if section.remedy:
+            say(section.remedy)
         if section.command:
             output.echo(f"To repeat this run: {section.command}", err=err)
         say()

@@ -27,12 +27,14 @@ def document(report: Report, sections: Sequence[Section]) -> str:
 
 def _parts(report: Report, sections: Sequence[Section]) -> Iterator[str]:
     for section in sections:
-        yield f'<p class="headline {_CLASSES[section.result]}">{_with_code(section.headline)}</p>'
+        yield f'<p class="headline {_CLASSES.get(section.result, "unknown")}">{_with_code(section.headline)}</p>'
         if section.source:
-            yield f"<pre>{escape(section.source)}</pre>"
-        yield f"<p>{escape(section.reason)}{' Its last lines:' if section.output else ''}</p>"
+            yield "<pre>" + "\n".join(map(escape, section.source)) + "</pre>"
+        yield f"<p>{_with_code(section.reason)}{' Its last lines:' if section.output else ''}</p>"
         if section.output:
             yield "<pre>" + "\n".join(map(escape, section.output)) + "</pre>"
+        if section.remedy:
+            yield f"<p>{_with_code(section.remedy)}</p>"
         if section.command:
             yield f'<p class="faint">To repeat this run: <code class="command">{escape(section.command)}</code></p>'
     headings, rows = report.table()

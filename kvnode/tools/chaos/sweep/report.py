@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import linecache
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple, get_args
 
+from kvclient.internal import CALLS
 from kvnode.faults.injections import Kind
 from kvnode.faults.sites import shown
-from kvnode.testing.injection.aimed.trace import Aim, SweepSite
+from kvnode.testing.injection.aimed.trace import ANONYMOUS, Aim, Call, SweepSite
 from kvnode.tools.admin.output import counted
 from kvnode.tools.chaos.sweep.runner import Findings
 from kvnode.tools.chaos.sweep.streams import LINE_CHARS_MAX
@@ -34,7 +35,20 @@ _CONDITIONS: Final[dict[Kind, str]] = {
     "slow write": "{call} is slow",
     "crash": "the process crashes before {call}",
     "lost lock": "the lock is lost before {call}",
+    "expiry": "the key expires just before {call}",
 }
+_NEEDS: Final[dict[Kind, str]] = {
+    "lost reply": "a write",
+    "refusal": "a call that can fail",
+    "stale read": "an eventual read of a key that another client has written",
+    "slow write": "a write, and a second thread, task or process that makes calls",
+    "crash": "a write by a Python process that is no test runner",
+    "lost lock": "a write under a lock",
+    "lost request": "a write",
+    "expiry": "a call on a key that has a TTL",
+}
+"""What a program must do to get each fault."""
+_MAY_BE_DELAY: Final = "The program failed, but the delay alone may be the cause. That run is shown above."
 
 
 def condition(aim: Aim) -> str:
@@ -42,11 +56,65 @@ def condition(aim: Aim) -> str:
     return _CONDITIONS[aim.kind].format(call=f"the second {aim.site}" if aim.is_second else aim.site)
 
 
-def source_of(site: SweepSite) -> str:
-    """Return the program's line, as in "shop.py:26: cache.add(key, 1)". A site of the gateway has none."""
-    file, _, number = site.line.rpartition(":")
+def _source_of(trial: Trial) -> list[str]:
+    """Return the program's line, as in "shop.py:26: cache.add(key, 1)". A site of the gateway has none.
+
+    If a library has made the call, its line and the key follow, because the program's own line shows neither.
+    """
+    site = trial.aim.site
+    lines = [_quoted(site.line, shown(site.line))]
+    if site.library_line:
+        key = _key_of(trial)
+        lines += [_quoted(site.library_line, site.shown_library_line), key and f"key: {key!r:.{LINE_CHARS_MAX}}"]
+    return list(filter(None, lines))
+
+
+def _quoted(line: str, label: str) -> str:
+    file, _, number = line.rpartition(":")
     text = linecache.getline(file, int(number)).strip() if number.isdecimal() else ""
-    return text and f"{shown(site.line)}: {sanitize_line(text[:LINE_CHARS_MAX])}"
+    return text and f"{label}: {sanitize_line(text[:LINE_CHARS_MAX])}"
+
+
+def _key_of(trial: Trial) -> str:
+    """Return the key of the call that got the fault, or nothing if that call has several keys."""
+    return "" if trial.hit is None else trial.hit.name.partition("\0")[2]
+
+
+def _lost_reply(trial: Trial) -> Call | None:
+    """Return the call whose lost reply the program has not coped with, if any."""
+    return trial.hit if trial.aim.kind == "lost reply" and trial.verdict.result in ("failed", "unclear") else None
+
+
+def _reason_of(trial: Trial) -> str:
+    """Return the verdict's reason. For a lost reply, first say what that fault did."""
+    if (call := _lost_reply(trial)) is None:
+        return trial.verdict.reason
+    if call.process != ANONYMOUS:
+        error = "the call raised `OutcomeUnknown`"
+    elif call.site.line.startswith("kvnode"):
+        error = "the command exited with code 5"
+    else:
+        error = f"the gateway answered {'DEADLINE_EXCEEDED' if call.site.line.startswith('gRPC') else 504}"
+    return f"The write was applied, but {error}. {trial.verdict.reason}"
+
+
+def _remedy_of(trial: Trial) -> str:
+    """Return the usual remedy for a lost reply, or nothing for another result."""
+    if (call := _lost_reply(trial)) is None:
+        return ""
+    if call.process == ANONYMOUS:
+        remedy = "read the key before you repeat the write or undo it, to learn whether it was applied"
+    elif call.site.library_line:
+        remedy = "assume that the library's call may have taken effect, and check that before you repeat it or undo it"
+    elif call.site.method == "atomically":
+        remedy = "let the transaction also write a key such as paid/17, and do nothing if it finds that key"
+    elif CALLS[call.site.method].takes_operation_id:
+        remedy = (
+            "give the call and its retries one `operation_id`, or read the key strongly before you repeat or undo it"
+        )
+    else:
+        remedy = "read the key strongly before you repeat the write or undo it, to learn whether it was applied"
+    return f"The usual remedy: {remedy}."
 
 
 def program_name(command: Sequence[str]) -> str:
@@ -65,8 +133,9 @@ class Section(NamedTuple):
     output: Sequence[str] = ()
     command: str = ""
     result: Result = "unclear"
-    source: str = ""
-    """The line that made the call. It may name another method than the headline, such as a framework's."""
+    source: Sequence[str] = ()
+    """The lines that made the call. They may name another method than the headline, such as a framework's."""
+    remedy: str = ""
 
 
 @dataclass
@@ -77,6 +146,10 @@ class Report:
     command_for: Callable[[str], str]
     """Returns the command that repeats the trial with an id."""
     trials: Sequence[Trial] = ()
+    calls: Sequence[Call] = ()
+    """The calls of the run without faults."""
+    kinds: Collection[str] = ()
+    """The faults that the sweep was to try."""
     first_findings: Findings = field(default_factory=Findings)
     obstacle: Section | None = None
     """Why the sweep could not do its work."""
@@ -85,26 +158,37 @@ class Report:
 
     def failures(self) -> list[Section]:
         """Return the trials that the program has failed."""
-        return self._sections("failed", "`{program}` fails if {condition}.")
+        failed = (each for each in self.trials if each.verdict.result == "failed")
+        return [self._section(each, f"`{self.program}` fails if {condition(each.aim)}.") for each in failed]
 
     def doubts(self) -> list[Section]:
         """Return what has kept the sweep from a verdict."""
-        unclear = self._sections("unclear", "It is unclear whether `{program}` fails if {condition}.")
+        unclear = [
+            self._section(each, f"It is unclear whether `{self.program}` fails if {condition(each.aim)}.")
+            for each in self.trials
+            if each.verdict.result == "unclear"
+        ]
         return [*filter(None, [self.obstacle]), *unclear]
 
-    def _sections(self, result: Result, headline: str) -> list[Section]:
+    def possible_races(self) -> list[Section]:
+        """Return the failures that do not count, because the delay of a held write may have caused them."""
+        cause = "The cause may be a race, or only the delay."
         return [
-            Section(
-                headline.format(program=self.program, condition=condition(each.aim)),
-                each.verdict.reason,
-                each.output,
-                self.command_for(each.id),
-                result,
-                source_of(each.aim.site),
-            )
+            self._section(each, f"Not counted: `{self.program}` fails if {condition(each.aim)}. {cause}")
             for each in self.trials
-            if each.verdict.result == result
+            if each.verdict.may_be_delay
         ]
+
+    def _section(self, trial: Trial, headline: str) -> Section:
+        return Section(
+            headline,
+            _reason_of(trial),
+            trial.output,
+            self.command_for(trial.id),
+            trial.verdict.result,
+            _source_of(trial),
+            _remedy_of(trial),
+        )
 
     def violations(self) -> list[Section]:
         """Return the runs in which kvnode has broken a promise."""
@@ -140,9 +224,25 @@ class Report:
 
     def notes(self) -> list[str]:
         """Return the lines below the table."""
-        reasons = Counter(each.verdict.reason for each in self.trials if each.verdict.result == "not tested")
+        untested = (each.verdict for each in self.trials if each.verdict.result == "not tested")
+        reasons = Counter(_MAY_BE_DELAY if each.may_be_delay else each.reason for each in untested)
         notes = [f"Not tested ({count:,}): {reason}" for reason, count in reasons.items()]
+        notes += [f"Not tried: {kind}, which needs {_NEEDS[kind]}." for kind in self.kinds_not_tried()]
+        if self.calls:
+            total = counted(len(self.calls), "call")
+            notes.append(f"The program's first run made {total}, of which {self.calls_without_fault():,} got no fault.")
         return [LEGEND, *notes] if any(each.verdict.result == "stopped" for each in self.trials) else notes
+
+    def kinds_not_tried(self) -> list[Kind]:
+        """Return the chosen faults that none of the program's calls can have."""
+        possible = {each.aim.kind for each in self.trials}
+        return [kind for kind in ORDER if kind in self.kinds and kind not in possible]
+
+    def calls_without_fault(self) -> int:
+        """Count the calls of the first run that got no fault in any run. A call is known by its number at its site."""
+        counts = Counter(call.site for call in self.calls)
+        hits = {(each.aim.site, each.call_number) for each in self.trials if each.hit}
+        return len(self.calls) - sum(number < counts[site] for site, number in hits)
 
     def _by_site(self) -> dict[SweepSite, list[Trial]]:
         sites = defaultdict(list)
@@ -170,6 +270,8 @@ class Report:
                 "call": site.method,
                 "called_from": shown(site.called_from) or None,
                 "test": site.test or None,
+                "library_line": site.shown_library_line or None,
+                "variant": site.variant or None,
                 "faults": list(map(self._trial_as_json, trials)),
             }
             for site, trials in self._by_site().items()
@@ -178,18 +280,24 @@ class Report:
             "runs": self.runs,
             "results": {result: counts[result] for result in get_args(Result)},
             "sites": sites,
+            "calls": len(self.calls),
+            "calls_without_fault": self.calls_without_fault(),
+            "faults_not_tried": self.kinds_not_tried(),
             "output": list(self.obstacle.output) if self.obstacle else [],
             "violations": [f"{each.headline} {each.reason}" for each in self.violations()],
             "anomalies": [f"{each.headline} {each.reason}" for each in self.anomalies()],
         }
 
     def _trial_as_json(self, trial: Trial) -> dict[str, Any]:
+        is_shown = trial.verdict.result in ("failed", "unclear") or trial.verdict.may_be_delay
         return {
             "fault": trial.aim.kind,
             "at_call": 2 if trial.aim.is_second else 1,
             "result": trial.verdict.result,
-            "reason": trial.verdict.reason or None,
-            "output": trial.output if trial.verdict.result in ("failed", "unclear") else [],
+            "key": _key_of(trial) or None,
+            "reason": _reason_of(trial) or None,
+            "remedy": _remedy_of(trial) or None,
+            "output": trial.output if is_shown else [],
             "command": self.command_for(trial.id),
             "duration_s": round(trial.took_s, 3),
         }

@@ -4,8 +4,8 @@ A *trial* is one fault at one site, and usually takes one run. A program that ha
 Before a failure is reported, a control run must pass without the fault, because files and other services are not reset.
 
 A failure after a held write needs one more control, in which the write is applied at once and only its reply is late.
-A program that fails this run too has no race there: it minds the delay, or the mere loss of its lock. The same holds
-for a program that has polled for the held write, and has given up.
+If the program fails this run too, the cause may be the delay, or the mere loss of its lock, so the failure is shown but
+does not count. The same holds for a program that has polled for the held write, and has given up.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvclient import ConfigError
 from kvnode.faults.injections import Kind
 from kvnode.testing.injection.aimed.trace import ANONYMOUS, HOLD_S_MAX, Aim, Call, Delivery, Held, Hit
 from kvnode.tools.chaos.sweep.runner import Findings, Runner
-from kvnode.tools.chaos.sweep.verdict import NO_RACE, Run, Verdict, classify, minds_delay
+from kvnode.tools.chaos.sweep.verdict import Run, Verdict, after_control, classify
 
 ORDER: Final[tuple[Kind, ...]] = (
     "lost reply",
@@ -35,8 +35,11 @@ ORDER: Final[tuple[Kind, ...]] = (
     "crash",
     "lost lock",
     "lost request",
+    "expiry",
 )
 """The faults that find the most bugs come first."""
+DEFAULT_KINDS: Final = tuple(kind for kind in ORDER if kind != "expiry")
+"""An expiry must be named, because many correct programs count on a key's TTL, as a lockout does."""
 QUIET_S_MIN: Final = 1.0
 DELAY_MARGIN_S: Final = 0.2
 """A control's reply is this much later than the held write's was, so that a timeout near that delay expires in both."""
@@ -45,6 +48,7 @@ _NOT_RUN: Final = Verdict("not tested", "The sweep ended earlier. --keep-going c
 _NOT_IN_BASELINE: Final = Verdict("not tested", "The program makes this call only after another fault.")
 _NOT_CHOSEN: Final = Verdict("not tested", "--only has chosen another run.")
 _LEFT_OUT: Final = Verdict("not tested", "--faults leaves this fault out.")
+_NOT_NAMED: Final = Verdict("not tested", "A key expires early only with --faults expiry.")
 _LATE: Final = Verdict("not tested", "The call comes after SIGTERM, when the faults have ended.")
 _RUNS_ONCE: Final = Verdict(
     "not tested",
@@ -59,7 +63,10 @@ class Trial:
 
     aim: Aim
     verdict: Verdict = _NOT_RUN
-    is_injected: bool = False
+    hit: Call | None = None
+    """The call that has got the fault."""
+    call_number: int = 0
+    """The position of that call among those of its site, from 0."""
     output: list[str] = field(default_factory=list)
     findings: Findings = field(default_factory=Findings)
     took_s: float = 0
@@ -72,7 +79,7 @@ class Trial:
     @property
     def is_skipped(self) -> bool:
         """Whether the sweep has ended before this trial, or its options have left the trial out."""
-        return self.verdict in (_NOT_RUN, _NOT_CHOSEN, _LEFT_OUT)
+        return self.verdict in (_NOT_RUN, _NOT_CHOSEN, _LEFT_OUT, _NOT_NAMED)
 
 
 def aims_of(calls: Sequence[Call]) -> list[Aim]:
@@ -98,7 +105,8 @@ def _deserves_second_run(call: Call, kind: Kind) -> bool:
         return True
     if kind == "refusal":  # a program that takes a failed read for a missing key is right the first time
         return "lost reply" not in call.possible
-    return kind in ("crash", "stale read")  # the first stale read often misses only the write that prepares the key
+    # The first stale read often misses only the write that prepares the key.
+    return kind in ("crash", "stale read", "expiry")
 
 
 class Sweep:
@@ -119,8 +127,8 @@ class Sweep:
         words = (Path(word).name for argument in command for word in argument.split()[:3])
         self._is_suite = any(map(_TEST_COMMAND.fullmatch, words)) or any(each.aim.site.test for each in self.trials)
 
-    def chosen(self, only: str | None, kinds: Collection[str] = ORDER) -> list[Trial]:
-        """Return the trials to run, in order. Raises ConfigError."""
+    def chosen(self, only: str | None, kinds: Collection[str] | None = None) -> list[Trial]:
+        """Return the trials to run, in order. `kinds` are the faults that the user has named. Raises ConfigError."""
         if only is not None and not any(each.id == only and each.verdict is _NOT_RUN for each in self.trials):
             raise ConfigError(
                 f"the program has no run {only!r:.80}, perhaps because its lines have moved: sweep it without --only"
@@ -128,8 +136,10 @@ class Sweep:
         for each in self.trials:
             if only not in (None, each.id):
                 each.verdict = _NOT_CHOSEN
-            elif each.aim.kind not in kinds:
+            elif kinds and each.aim.kind not in kinds:
                 each.verdict = _LEFT_OUT
+            elif not kinds and only is None and each.aim.kind not in DEFAULT_KINDS:
+                each.verdict = _NOT_NAMED
         trials = [each for each in self.trials if each.verdict is _NOT_RUN]
         return sorted(trials, key=lambda each: ORDER.index(each.aim.kind))
 
@@ -141,8 +151,8 @@ class Sweep:
         if is_held:
             aim = aim._replace(quiet_s=self._quiet_s)
         run, verdict = self._run_and_classify(trial, aim)
-        if is_held and verdict.result in ("failed", "unclear") and self._minds_delay(run, aim):
-            verdict = NO_RACE[aim.kind]
+        if is_held and verdict.result in ("failed", "unclear"):
+            verdict = self._with_late_reply(run, aim) or verdict
         if verdict.is_ambiguous:
             run, verdict = self._resolved(trial, run, verdict)
         if verdict.result == "stopped":
@@ -164,7 +174,9 @@ class Sweep:
 
     def _run_and_classify(self, trial: Trial, aim: Aim) -> tuple[Run, Verdict]:
         run = self._runner.run(aim, trial.findings)
-        trial.is_injected |= run.first(Hit) is not None
+        if hit := run.first(Hit):
+            trial.hit = hit.call
+            trial.call_number = sum(call.site == aim.site and call.at_s < hit.call.at_s for call in run.calls())
         self._add_new_sites(run)
         return run, classify(run, self.baseline, is_suite=self._is_suite)
 
@@ -174,13 +186,13 @@ class Sweep:
         pauses_s = (later.at_s - earlier.at_s for earlier, later in pairwise(self.baseline.calls()))
         return min(QUIET_S_MIN + max(pauses_s, default=0), HOLD_S_MAX / 2)
 
-    def _minds_delay(self, run: Run, aim: Aim) -> bool:
-        """Repeat a run whose write was held, and delay only the reply to that write."""
+    def _with_late_reply(self, run: Run, aim: Aim) -> Verdict | None:
+        """Repeat a run whose write was held, and delay only the reply. Return any verdict that follows."""
         if run.doubt or not run.first(Hit):
-            return False
+            return None
         held = run.first(Held) or Held(HOLD_S_MAX)  # the program has ended without waiting for the write
         control = self._runner.run(aim._replace(reply_delay_s=held.held_s + DELAY_MARGIN_S), Findings())
-        return minds_delay(run, control)
+        return after_control(run, control)
 
     def _resolved(self, trial: Trial, run: Run, verdict: Verdict) -> tuple[Run, Verdict]:
         """Repeat an ambiguous run with its error held back until the other callers are quiet."""

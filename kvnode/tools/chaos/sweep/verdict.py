@@ -10,7 +10,9 @@ With several callers, a later call may come from a worker that knows nothing of 
 It is repeated with the error held back until the other callers are quiet, so that what follows is a reaction to it.
 
 A slow write is no error, so it excuses nothing, unless the write then fails with a conflict. But only a race is the
-program's fault. If the program merely does not wait long enough, the write has not been tested.
+program's fault. If the delay alone may explain the failure, the write has not been tested.
+
+A new doubtful case gets "unclear" and a remedy, and no further inference (decision 0021).
 """
 
 from __future__ import annotations
@@ -22,7 +24,6 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final, Literal, NamedTuple, TypeVar
 
-from kvnode.faults.injections import Kind
 from kvnode.testing.injection.aimed.trace import Aim, Call, Delivery, Event, Held, Hit, SweepSite, Uncaught
 
 Result = Literal["passed", "stopped", "failed", "unclear", "not tested"]
@@ -69,21 +70,10 @@ class Verdict(NamedTuple):
     result: Result
     reason: str = ""
     is_ambiguous: bool = False
+    may_be_delay: bool = False
+    """Whether the program has failed after a held write, but perhaps only because of the delay."""
 
 
-NO_RACE: Final[dict[Kind, Verdict]] = {
-    "slow write": Verdict(
-        "not tested",
-        "The program does not tolerate the write's delay itself, for example because it has a short timeout of its own."
-        " That is no race.",
-    ),
-    "lost lock": Verdict(
-        "not tested",
-        "The program does not tolerate the loss of its lock or the delay, even if nobody overtakes its write. That is"
-        " no race.",
-    ),
-}
-"""The verdict for a program that fails after a held write, but not because the write was overtaken."""
 _NOT_INJECTED: Final = Verdict(
     "not tested", "The fault was not injected, because the program did not repeat this call with the same result."
 )
@@ -114,8 +104,8 @@ def classify(run: Run, baseline: Run, *, is_suite: bool = False) -> Verdict:
     if is_crash and run.exit_code in (None, _KILLED) and not _has_stuck_replacement(run, hit):
         return Verdict("stopped")
     is_held = hit.call.is_held_by(run.aim.kind)
-    if is_held and not _is_overtaken(run, hit):
-        return NO_RACE[run.aim.kind]
+    if is_held and (verdict := _unless_overtaken(run, hit)):
+        return verdict
     if run.exit_code is None:
         return Verdict("failed", f"The program hangs: it {run.ending}.")
     if is_held and not run.first(Delivery):
@@ -125,13 +115,23 @@ def classify(run: Run, baseline: Run, *, is_suite: bool = False) -> Verdict:
             "failed",
             f"The read missed another client's last write, as its consistency level allows. The program {run.ending}.",
         )
+    if run.aim.kind == "expiry":
+        return Verdict("failed", f"The key has a TTL, so it can be gone at any moment. The program {run.ending}.")
     return _after_error(run, baseline, hit, is_suite=is_suite)
 
 
-def _is_overtaken(run: Run, hit: Hit) -> bool:
-    """Return whether other callers made any call while a write was held, and its own caller waited for it."""
+def _unless_overtaken(run: Run, hit: Hit) -> Verdict | None:
+    """Return a verdict, unless other callers made a call while the write was held, and its own caller waited for it."""
     held = run.first(Held)
-    return not (held and held.is_cancelled) and len(run.calls(after=hit)) > len(_after_release(run))
+    if held and held.is_cancelled:
+        return _may_be_delay(run, "The caller stopped waiting for the write.")
+    if len(run.calls(after=hit)) <= len(_after_release(run)):
+        return _may_be_delay(run, "No other call began while the write was held.")
+    return None
+
+
+def _may_be_delay(run: Run, seen: str) -> Verdict:
+    return Verdict("not tested", f"{seen} In the run with the held write, the program {run.ending}.", may_be_delay=True)
 
 
 def _after_release(run: Run) -> list[Call]:
@@ -140,16 +140,32 @@ def _after_release(run: Run) -> list[Call]:
     return [] if held is None else run.calls(after=held)
 
 
-def minds_delay(run: Run, control: Run) -> bool:
-    """Return whether the delay alone explains a failure after a held write. In `control`, only the reply was late.
+def after_control(run: Run, control: Run) -> Verdict | None:
+    """Return a verdict if the delay alone may explain a failure after a held write.
 
-    The control passes if a caller polls for the write and gives up, because there the caller finds the write at once.
-    That caller makes fewer calls in the control. A worker or an auditor repeats its calls equally often in both runs.
+    In `control`, only the reply was late. That also delays the caller's next write, so a race can fail it too.
+    """
+    assert control.aim is not None
+    if control.exit_code != 0:
+        order = "before the lock ended" if control.aim.kind == "lost lock" else "at once"
+        return _may_be_delay(
+            run, f"The program also failed when the write was applied {order}, and its reply was late."
+        )
+    if _has_given_up_polling(run, control):
+        return _may_be_delay(
+            run, "A caller repeated a call while the write was held, and stopped before it was applied."
+        )
+    return None
+
+
+def _has_given_up_polling(run: Run, control: Run) -> bool:
+    """Return whether a caller has polled for the held write of `run`, and has given up.
+
+    In the control, such a caller finds the write at once, and so makes fewer calls. A worker or an auditor repeats its
+    calls equally often in both runs.
     """
     hit = run.first(Hit)
     control_hit = control.first(Hit)
-    if control.exit_code != 0:
-        return True
     assert hit is not None
     assert control.aim is not None
     replied_s = inf if control_hit is None else control_hit.call.at_s + control.aim.reply_delay_s
@@ -182,12 +198,6 @@ def _after_error(run: Run, baseline: Run, hit: Hit, *, is_suite: bool) -> Verdic
             return _went_on(run)
     elif uncaught.meaning == "went on":
         return _went_on(run)
-    elif uncaught.meaning == "unclear":
-        return Verdict(
-            "unclear",
-            "The service answered with neither a success nor a server error, so it may have hidden the fault. Let it"
-            f" answer 503 when a call fails. The program {run.ending}.",
-        )
     else:
         # If only a child has died of the error, its parent may have gone on.
         work = _further_work(run, baseline, hit.call, after=uncaught)
@@ -225,7 +235,7 @@ def _further_work(run: Run, baseline: Run, hit: Call, after: Event) -> list[Call
             return False
         if (call.site.method, call.name) == (hit.site.method, hit.name):
             # This is a retry, unless a handler puts another value, such as a job's status.
-            return call.site == hit.site or not (call.is_cleanup and call.site.method in ("put", "get", "delete"))
+            return call.place == hit.place or not (call.is_cleanup and call.site.method in ("put", "get", "delete"))
         checks_its_lock = call.name in released and call.site.method == "get"
         return not (call.is_cleanup or call.is_delete or checks_its_lock)
 
@@ -244,10 +254,10 @@ def _after_delivery(run: Run, baseline: Run, hit: Call, delivery: Delivery, *, i
     if not run.aim.quiet_s:
         return _went_on(run)._replace(is_ambiguous=True)
 
-    surplus = Counter(call.site for call in run.calls()) - Counter(call.site for call in baseline.calls())
-    usual = {call.site for call in baseline.calls()}
+    surplus = Counter(call.place for call in run.calls()) - Counter(call.place for call in baseline.calls())
+    usual = {call.place for call in baseline.calls()}
     if is_suite and not hit.site.test:
-        if any(surplus[call.site] and call.site in usual for call in work):
+        if any(surplus[call.place] and call.place in usual for call in work):
             return _went_on(run)
         return Verdict(
             "unclear",
@@ -255,9 +265,9 @@ def _after_delivery(run: Run, baseline: Run, hit: Call, delivery: Delivery, *, i
             " test. Sweep one test at a time.",
         )
 
-    later_sites = _sites_after(hit.site, baseline)
+    later_sites = _sites_after(hit.place, baseline)
     bystanders = _bystanders(run, hit, delivery, run.aim.quiet_s)
-    if any(call.site in later_sites and call.site != bystanders.get(call.caller) for call in work):
+    if any(call.place in later_sites and call.place != bystanders.get(call.caller) for call in work):
         return _went_on(run)
     work = [call for call in work if call.caller not in bystanders]
     if not work:
@@ -265,7 +275,7 @@ def _after_delivery(run: Run, baseline: Run, hit: Call, delivery: Delivery, *, i
     if hit.process and any(call.caller == hit.caller for call in work):
         return _went_on(run)
     # A site that only an error leads to may undo the work. Other threads may have waited for the caller's mutex.
-    if delivery.is_quiet and any(call.site in usual and (surplus[call.site] or not call.process) for call in work):
+    if delivery.is_quiet and any(call.place in usual and (surplus[call.place] or not call.process) for call in work):
         return _went_on(run)
     return Verdict(
         "unclear",
@@ -276,7 +286,7 @@ def _after_delivery(run: Run, baseline: Run, hit: Call, delivery: Delivery, *, i
 
 def _sites_after(site: SweepSite, baseline: Run) -> set[SweepSite]:
     """Return the sites that the program only reaches once it is done with `site`, such as its final check."""
-    sites = [call.site for call in baseline.calls()]
+    sites = [call.place for call in baseline.calls()]
     end = len(sites) - sites[::-1].index(site)
     return set(sites[end:]) - set(sites[:end])
 
@@ -286,4 +296,4 @@ def _bystanders(run: Run, hit: Call, delivery: Delivery, quiet_s: float) -> dict
     last = {call.caller: call for call in run.calls() if call.process and call.at_s < delivery.at_s}
     last.pop(hit.caller, None)
     busy = (call for call in last.values() if call.site.method == "lock" or call.at_s > delivery.at_s - quiet_s)
-    return {call.caller: call.site for call in busy}
+    return {call.caller: call.place for call in busy}

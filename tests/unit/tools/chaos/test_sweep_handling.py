@@ -85,10 +85,8 @@ def test_a_program_that_swallows_the_error_behind_djangos_cache_goes_on(program)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["request", "task", "thread"])
-@pytest.mark.parametrize(
-    ("status", "meaning"), [(503, "nothing"), (429, "nothing"), (404, "unclear"), (200, "went on")]
-)
-def test_the_status_shows_whether_a_service_has_reported_the_error(program, status, meaning, place):
+@pytest.mark.parametrize("status", [503, 404, 302, 200])
+def test_the_calls_decide_after_a_response_of_any_status(program, status, place):
     httpx = pytest.importorskip("httpx")
     anyio = pytest.importorskip("anyio")
 
@@ -114,12 +112,12 @@ def test_the_status_shows_whether_a_service_has_reported_the_error(program, stat
     def body(test):
         assert asyncio.run(rename()).text == "ada"
 
-    assert program.run(body) == [meaning]
+    assert program.run(body) == ["nothing"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("status", "meaning"), [(503, "nothing"), (200, "went on")])
-def test_the_responses_of_aiohttp_show_their_status_too(program, status, meaning):
+@pytest.mark.parametrize("status", [503, 200])
+def test_the_responses_of_aiohttp_are_recognized_too(program, status):
     web = pytest.importorskip("aiohttp.web")
     test_utils = pytest.importorskip("aiohttp.test_utils")
 
@@ -134,7 +132,7 @@ def test_the_responses_of_aiohttp_show_their_status_too(program, status, meaning
     def body(test):
         assert asyncio.run(rename()) == "ada"
 
-    assert program.run(body) == [meaning]
+    assert program.run(body) == ["nothing"]
 
 
 @pytest.mark.slow

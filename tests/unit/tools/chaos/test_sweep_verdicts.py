@@ -7,11 +7,11 @@ import pytest
 from click.testing import CliRunner
 
 from kvnode.testing.injection.aimed.trace import Aim, Call, Delivery, Held, Hit, SweepSite, Uncaught
-from kvnode.tools.chaos.sweep import command, runner
+from kvnode.tools.chaos.sweep import command, page, runner
 from kvnode.tools.chaos.sweep.report import Report, Section
 from kvnode.tools.chaos.sweep.trials import Sweep, Trial, aims_of
-from kvnode.tools.chaos.sweep.verdict import NO_RACE, Run, Verdict, classify
-from kvnode.tools.cli.chaos import chaos
+from kvnode.tools.chaos.sweep.verdict import Run, Verdict, classify
+from kvnode.tools.cli.chaos import _sweep_exit_code, chaos
 
 WRITE = ("lost reply", "slow write")
 
@@ -53,7 +53,6 @@ CASES = {
     "it ignores a conflict": (after_held_write(RIVAL, Delivery(21, True), Held(1), call("get")), "failed"),
     "the next subtest begins": (in_a_test(Uncaught("nothing"), call("put", test="test_prices")), "stopped"),
     "its test retries": (in_a_test(call("put", test="test_prices"), Uncaught("nothing")), "failed"),
-    "its service answers 404": (in_a_test(Uncaught("unclear")), "unclear"),
     "it gives up": (verdict(), "stopped"),
     "it deletes": (verdict(call("delete", is_delete=True)), "stopped"),
     "its handler writes": (verdict(call("put", is_cleanup=True)), "stopped"),
@@ -70,6 +69,7 @@ CASES = {
     "it hangs": (verdict(exit_code=None), "failed"),
     "it hangs with its child": (verdict(kind="crash", exit_code=None), "stopped"),
     "it gives up after a stale read": (verdict(kind="stale read"), "failed"),
+    "it gives up after an expiry": (verdict(Uncaught("gave up"), kind="expiry"), "failed"),
     "another thread checks": (verdict(call("get", thread=2)), "failed"),
     "another thread retries": (verdict(call("incr", thread=2), call("incr", thread=2)), "failed"),
     "another thread works": (verdict(call("incr", thread=2)), "unclear"),
@@ -85,6 +85,13 @@ CASES = {
 def test_a_run_is_classified_by_what_follows_its_fault(case):
     found, expected = CASES[case]
     assert found.result == expected
+
+
+def test_a_final_check_is_recognized_although_the_fault_has_left_its_key_missing():
+    save, check = call("put", process=0, at_s=0), call("get", process=0)
+    of_existing_key = Call(20, check.site._replace(variant="of a key that exists"))
+    run = Run(Aim(save.site, "refusal", quiet_s=1), [save, Hit(save), Delivery(10, is_quiet=True), check], exit_code=1)
+    assert classify(run, Run(None, [save, of_existing_key], exit_code=0)).result == "failed"
 
 
 def test_a_call_of_another_thread_asks_for_a_run_with_the_error_held_back():
@@ -151,7 +158,7 @@ class RacingProgram:
             return Run(aim, [put, RIVAL], exit_code=0)
         if aim.reply_delay_s:
             return Run(aim, [put, Hit(put), *self._control], exit_code=int(aim.reply_delay_s > self._timeout_s))
-        return Run(aim, [put, Hit(put), *self._held], exit_code=1)
+        return Run(aim, [put, Hit(put), *self._held], exit_code=1, output=["the honey is missing"])
 
 
 def with_slow_write(program):
@@ -164,6 +171,29 @@ def with_slow_write(program):
 @pytest.mark.parametrize(("timeout_s", "result"), [(5, "failed"), (1.5, "not tested")])
 def test_a_slow_write_fails_only_a_program_that_tolerates_a_late_reply(timeout_s, result):
     assert with_slow_write(RacingProgram(timeout_s)) == result
+
+
+@pytest.mark.parametrize(
+    ("program", "seen"),
+    [
+        (RacingProgram(1.5), "also failed when the write was applied at once"),
+        (RacingProgram(5, held=[RELEASE]), "No other call began"),
+        (RacingProgram(5, held=[RIVAL, Held(0, is_cancelled=True)]), "stopped waiting"),
+    ],
+)
+def test_a_failure_that_the_delay_may_explain_is_shown_with_its_last_lines_but_does_not_count(program, seen, capsys):
+    sweep = Sweep(program, ["shop"])
+    sweep.attempt(*sweep.chosen(only=None, kinds=["slow write"]))
+    report = Report("shop", str, sweep.trials)
+    code, sections = _sweep_exit_code(report, fail_on_anomalies=False)
+    command.show(report, sections, err=False)
+    printed = capsys.readouterr().out
+    assert code == 0
+    assert seen in printed
+    assert "    the honey is missing" in printed
+    assert "no race" not in printed
+    assert "the honey is missing" in page.document(report, sections)
+    assert report.as_json()["sites"][0]["faults"][1]["output"] == ["the honey is missing"]
 
 
 READ = call("get", thread=3)
@@ -190,22 +220,23 @@ def test_repeated_calls_excuse_a_failure_only_if_their_caller_gave_up_waiting_fo
 
 
 RUNS_ONCE = Verdict("not tested", "It cannot run twice.")
+DELAYED = Verdict("not tested", "It minds the delay.", may_be_delay=True)
 
 
 @pytest.mark.parametrize(
     ("kinds", "verdicts", "passes"),
     [
-        (["slow write"], [NO_RACE["slow write"]], False),
-        (["slow write"], [NO_RACE["slow write"], Verdict("passed")], True),
+        (["slow write"], [DELAYED], False),
+        (["slow write"], [DELAYED, Verdict("passed")], True),
         (["refusal"], [RUNS_ONCE], False),
-        (None, [NO_RACE["slow write"]], False),  # as with --only
-        (None, [NO_RACE["slow write"], RUNS_ONCE], True),  # as in release 0.11
+        (None, [DELAYED], False),  # as with --only
+        (None, [DELAYED, RUNS_ONCE], True),  # as in release 0.11
     ],
 )
 def test_a_choice_of_faults_of_which_none_was_tested_does_not_pass(kinds, verdicts, passes, monkeypatch):
     recording = SimpleNamespace(has_unrecorded_client=False, has_unrecorded_write=False)
     monkeypatch.setattr(command, "recording_of", lambda report: recording)
-    trials = [Trial(Aim(RIVAL.site, "slow write"), each, is_injected=True) for each in verdicts]
+    trials = [Trial(Aim(RIVAL.site, "slow write"), each, hit=RIVAL) for each in verdicts]
     sweep = SimpleNamespace(failed_without_fault=None, baseline=Run(None, [], exit_code=0), trials=trials)
     runner = SimpleNamespace(first_report=object(), plan=SimpleNamespace(kinds=kinds))
     assert (command._obstacle(sweep, runner, "shop.py") is None) == passes
@@ -215,6 +246,58 @@ def test_a_fault_that_the_command_leaves_out_is_reported_as_not_tested():
     sweep = Sweep(RacingProgram(5), ["shop"])
     assert [each.aim.kind for each in sweep.chosen(only=None, kinds=["lost reply"])] == ["lost reply"]
     assert "Not tested (1): --faults leaves this fault out." in Report("shop", str, sweep.trials).notes()
+
+
+class Program:
+    """Stands for a `Runner` whose program makes these calls, and passes every run."""
+
+    def __init__(self, *calls):
+        self._calls = calls
+
+    def run(self, aim, findings):
+        hits = [] if aim is None else [Hit([each for each in self._calls if each.site == aim.site][aim.is_second])]
+        return Run(aim, [*self._calls, *hits], exit_code=0)
+
+
+def test_an_expiry_runs_only_if_it_is_named():
+    def kinds(only=None, named=None):
+        return [each.aim.kind for each in Sweep(program, ["shop"]).chosen(only, named)]
+
+    program = Program(call("get", possible=("refusal", "expiry")))
+    assert kinds() == ["refusal"]
+    assert kinds(named=["expiry"]) == ["expiry"]
+    assert kinds(only=Sweep(program, ["shop"]).trials[1].id) == ["expiry"]
+
+
+def test_the_report_counts_the_calls_without_a_fault_and_names_the_faults_that_no_call_can_have():
+    reads = [call("get", at_s=at_s, possible=("refusal",)) for at_s in range(5)]
+    sweep = Sweep(Program(*reads, call("put", possible=("refusal", "lost reply"))), ["shop"])
+    for trial in sweep.chosen(only=None):
+        sweep.attempt(trial)
+    report = Report("shop", str, sweep.trials, sweep.baseline.calls(), kinds=["refusal", "stale read"])
+    assert report.notes() == [
+        "Not tried: stale read, which needs an eventual read of a key that another client has written.",
+        "The program's first run made 6 calls, of which 3 got no fault.",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("site", "process", "error", "remedy"),
+    [
+        (SweepSite("shop.py:2", "incr"), 7, "the call raised `OutcomeUnknown`", "`operation_id`"),
+        (SweepSite("shop.py:2", "pop"), 7, "the call raised `OutcomeUnknown`", "read the key"),
+        (SweepSite("shop.py:2", "atomically"), 7, "the call raised `OutcomeUnknown`", "also write a key"),
+        (SweepSite("shop.py:2", "incr", library_line="axes.py:9"), 7, "the call raised `OutcomeUnknown`", "library"),
+        (SweepSite("POST /v1.0/state (tea)", "put"), 0, "the gateway answered 504", "read the key"),
+        (SweepSite("gRPC SaveState (tea)", "put"), 0, "the gateway answered DEADLINE_EXCEEDED", "read the key"),
+        (SweepSite("kvnode incr (tea)", "incr"), 0, "the command exited with code 5", "read the key"),
+    ],
+)
+def test_a_lost_reply_is_explained_with_its_error_and_a_remedy_that_the_caller_can_use(site, process, error, remedy):
+    trial = Trial(Aim(site, "lost reply"), Verdict("failed", "It went on."), hit=Call(0, site, process=process))
+    [section] = Report("shop.py", str, [trial]).failures()
+    assert section.reason == f"The write was applied, but {error}. It went on."
+    assert remedy in section.remedy
 
 
 def test_the_printed_report_shows_the_programs_line(tmp_path, monkeypatch, capsys):

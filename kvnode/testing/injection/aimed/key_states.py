@@ -1,4 +1,4 @@
-"""Decides whether a read may miss its key's last write, and what it then returns.
+"""Follows the keys of a run: whether each exists, whether it has a TTL, and what a stale read of it returns.
 
 With N = 3, a default write has reached W = 2 replicas, so a default read of R = 1 can miss it: W + R <= N. The read
 then finds the state before that write. But a client's reads never go back behind what it has written or read (R112).
@@ -15,11 +15,11 @@ from typing import Any, Final, NamedTuple
 
 from kvclient import Item, Store
 from kvclient.consistency import ReadPlan
-from kvclient.internal import Glob, item_content
+from kvclient.internal import Glob, item_content, item_expires_ms
 from kvclient.wire.values import Version
 from kvnode.testing.history.recording.calls import Arguments
 from kvnode.testing.history.recording.records import Entry
-from kvnode.testing.injection.aimed.trace import Answer, Trace
+from kvnode.testing.injection.aimed.trace import Answer, Presence, Trace
 
 _READS: Final = ("read", "exists")
 _DELETES: Final = ("delete", "pop")
@@ -30,22 +30,29 @@ _UNKNOWN: Final = b"", 0, 0
 def answer_of(entry: Entry, client: str, item: Item | None, w: int) -> Answer:
     """Describe a call that has ended. It has written `item`, and its own arguments have asked for `w` replicas."""
     quorum = entry.settings.q2 if entry.mode == "strong" else 0
+    if entry.f == "touch" and entry.result:  # it changes the TTL, but its reply has no version
+        return Answer(entry.name, client, copies=quorum, presence="expiring" if entry.ttl_ms else "permanent")
     if not entry.wrote or entry.f in _READS:
         return Answer(entry.name, client, copies=quorum)
     copies = max(w, entry.copies or 0, quorum)
-    answer = Answer(entry.name, client, entry.wrote, copies)
+    answer = Answer(entry.name, client, entry.wrote, copies, presence="absent")
     if entry.f not in _DELETES:
         answer.item = _UNKNOWN if item is None else (item_content(item), *item._times())
+        answer.presence = "permanent" if item is None else presence_of(item)
     return answer
+
+
+def presence_of(item: Item) -> Presence:
+    """Return the state of a key that holds `item`."""
+    return "expiring" if item_expires_ms(item) else "permanent"
 
 
 def answer_of_update(store: Store, item: Item, w: int) -> Answer:
     """Describe an `update` with an operation id, whose result no history records."""
     name = f"{store.name}\0{item.key}"
     copies = max(w, store._defaults.settings.q2)
-    return Answer(
-        name, store._context.pool.client_id, bytes(item.version), copies, (item_content(item), *item._times())
-    )
+    written = item_content(item), *item._times()
+    return Answer(name, store._context.pool.client_id, bytes(item.version), copies, written, presence_of(item))
 
 
 def _item_of(key: str, write: Answer) -> Item | None:
@@ -83,6 +90,7 @@ class _Key:
     last: Answer
     informed: set[str] = field(default_factory=set)
     """The clients that may know of the last write."""
+    presence: Presence = "absent"
 
 
 class KeyStates:
@@ -93,6 +101,12 @@ class KeyStates:
         self._events_read = 0
         self._keys: dict[str, _Key] = {}
         self._lock = RLock()
+
+    def presence(self, name: str) -> Presence:
+        """Return the state in which the calls that have ended have left a key."""
+        with self._lock:
+            self._catch_up()
+            return self._keys[name].presence if name in self._keys else "absent"
 
     def stale(self, store: Store, key: str, plan: ReadPlan) -> Stale | None:
         """Return the earlier state that a read of `key` may find, if any."""
@@ -150,4 +164,6 @@ class KeyStates:
             key.previous = answer
         elif not answer.wrote:  # a strong call leaves what it has found on a quorum
             key.last.copies = max(key.last.copies, answer.copies)
+        if answer.presence is not None and (key.last is answer or not answer.wrote):
+            key.presence = answer.presence
         key.informed.add(answer.client)
