@@ -68,6 +68,7 @@ COMPILED = (
     "kvnode/core/**/*.py",
     "kvnode/server/metrics.py",
     "kvnode/server/net/connection.py",
+    "kvnode/server/net/meter.py",
     "kvnode/server/node/node.py",
     "kvnode/server/rebalance/batches.py",
     "kvnode/server/repair/purge*.py",
@@ -89,6 +90,9 @@ COMPILED = (
     "kvnode/server/storage/name_listing.py",
     "kvnode/server/storage/log/pending_rows.py",
     "kvnode/server/storage/row_codec.py",
+    "kvnode/server/top/calls.py",
+    "kvnode/server/top/history.py",
+    "kvnode/server/top/recorder.py",
 )
 """The node's request path and the client's per-request code. The rest of the client stays Python, because users
 subclass, patch and pickle it, and mypyc drops the cause of an exception (`raise ... from`)."""

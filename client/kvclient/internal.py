@@ -25,6 +25,7 @@ from kvclient.health import (
 )
 from kvclient.item import item_content, item_expires_ms, item_from_body
 from kvclient.net.addressing.addresses import Address, parse_seeds
+from kvclient.net.addressing.program import program_named
 from kvclient.net.addressing.store_names import closest
 from kvclient.net.addressing.url import Url, from_environment, is_url, parse_url
 from kvclient.net.connections.replies import EXPIRED, UNSENT, ClientRequest, Reply
@@ -69,6 +70,8 @@ __all__ = [  # noqa: RUF022
     "BoundedAdd",
     "hello",
     "why_unusable",
+    # Name the command in `kvnode top`.
+    "program_named",
     # Send a request to one chosen node.
     "ClientRequest", "ConnectionPool", "EXPIRED", "Options", "Reply", "UNSENT",
     # Read a clock that tests cannot freeze, or replace the client's clock and randomness in a simulation.

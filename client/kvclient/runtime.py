@@ -15,6 +15,7 @@ from collections.abc import Callable
 from functools import cache
 from importlib.util import module_from_spec
 from types import BuiltinFunctionType
+from typing import NamedTuple
 
 monotonic_s: Callable[[], float] = module_from_spec(time.__spec__).monotonic
 """The monotonic clock that a sync client's event loop and its calling threads share.
@@ -87,6 +88,23 @@ def fraction() -> float:
 def random_bytes(count: int) -> bytes:
     """Return `count` bytes from the operating system's random source."""
     return os.urandom(count)
+
+
+class Process(NamedTuple):
+    """A process's id, and a random id that differs between containers with the same process id."""
+
+    pid: int
+    instance: str
+
+
+_processes: dict[int, Process] = {}
+"""This process and those from which it was forked, by process id."""
+
+
+def process() -> Process | None:
+    """Return the ids that this process sends in its handshakes, or None to send neither them nor its name."""
+    pid = os.getpid()
+    return _processes.get(pid) or _processes.setdefault(pid, Process(pid, os.urandom(8).hex()))
 
 
 def new_client_id() -> str:

@@ -17,6 +17,7 @@ from kvclient.wire.values import tag_name
 from kvnode.core.hot_keys import HotKeys
 from kvnode.core.recent_latency import PERIOD_S, RecentLatency
 from kvnode.server.runtime import Clock
+from kvnode.server.top.recorder import Recorder
 
 _SAMPLES: Final = 1024
 _SAMPLE_EVERY: Final = 8
@@ -142,6 +143,7 @@ class Statistics:
         self.lateness = Histogram()
         self.hot = HotKeys(clock.monotonic_s())
         self.hot_tags = HotKeys(clock.monotonic_s())
+        self.clients = Recorder(clock)
         self.until_sample = 1
         """Requests until the next sample. The caller decrements it for each request and calls `sample` at 0."""
         self._gap = 1

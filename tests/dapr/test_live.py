@@ -71,6 +71,7 @@ def read_state(http: httpx.Client) -> Any:
     ("method", "path"),
     [
         *(("GET", path) for path in ("/", "/live/events", "/live/explain", "/live/stores", "/live/keys", "/live/key")),
+        ("GET", "/live/top"),
         ("PUT", "/live/key"),
         ("DELETE", "/live/key"),
         ("POST", "/live/faults/heal"),
@@ -142,6 +143,10 @@ def test_the_page_has_the_permissions_of_the_gateways_user(tmp_path: Path, is_ad
             assert kv.status()["n1"]["refusals"]["denied"] == 0, "opening the page must not cause errors"
             kv.put_many({"app||a": 1, "app||r": 2}, consistency="strong")
         assert http.get("/live/explain?store=default&key=a").status_code == 200
+        clients = http.get("/live/top").json()["clients"]
+        assert {row["user"] for row in clients} == ({"admin", "gateway"} if is_admin else {"gateway"})
+        assert "kvnode gateway" in {row["program"] for row in clients}
+        assert {row["key"] for row in clients} <= {"a", "r", "", None}, "keys must have the page's names"
         assert http.get("/live/explain?store=default&key=b").status_code == (200 if is_admin else 403)
         assert http.get("/live/keys?store=default&prefix=a").status_code == 200
         assert http.get("/live/keys?store=default").status_code == (200 if is_admin else 403)

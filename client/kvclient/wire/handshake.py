@@ -23,6 +23,9 @@ PURPOSE_EXTRA: Final = "extra"
 PURPOSE_OPERATOR: Final = "operator"
 """The `purpose` of an admin command's connection, which a node accepts even at its connection limit (R128)."""
 
+PROGRAM_CHARACTERS_MAX: Final = 64
+"""A node cuts a longer `program` to this length."""
+
 Unsigned = Annotated[int, Meta(ge=0)]
 
 
@@ -74,6 +77,11 @@ class HelloFields(Greeting, total=False):
     token: str
     client: str
     """A random id of 16 hex digits, by which a test cluster tells its writers apart."""
+    program: str
+    """The name of the client's program, without its arguments (R264)."""
+    pid: Unsigned
+    instance: str
+    """A random id of the client's process, of 16 hex digits."""
 
 
 class ClientLimits(TypedDict, total=False):

@@ -107,6 +107,7 @@ def _live_routes(dashboard: Dashboard) -> list[Route]:
         *(Route(path, partial(file, *which)) for path, which in _LIVE_FILES.items()),
         Route("/live/events", dashboard, methods=["GET"]),
         Route("/live/explain", dashboard.explain),
+        Route("/live/top", dashboard.top),
         Route("/live/stores", dashboard.browser.stores),
         Route("/live/keys", dashboard.browser.keys),
         Route("/live/key", dashboard.browser.read),

@@ -110,6 +110,8 @@ def _needs(message: Any) -> list[tuple[str, bytes]]:
             return []
         case m.TakeSnapshot() | m.KeepSnapshot() | m.ReadSnapshot() | m.ListChanges() | m.LookUpRows():
             return [(BACKUP, b"")]
+        case m.ListClients():  # the reply has only what the user may see
+            return []
         case m.UsageRequest():  # without a store, the reply leaves out those that the user may not read
             return [(READ, f"{message.store}\0".encode())] if message.store else []
         case m.GetMany():

@@ -1,4 +1,4 @@
-"""Reply to a request for the node's status with the fields that the user may see (S6)."""
+"""Reply to a request for the node's status or its clients, with the fields that the user may see (S6, S18)."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from kvnode.server.cluster.view import View
 from kvnode.server.coordinator.request import Request, RequestHandlers
 from kvnode.server.metrics import Statistics
 from kvnode.server.runtime import Clock
+from kvnode.server.top.report import report_clients
 
 _HOT_KEYS_MAX: Final = 20
 
@@ -27,8 +28,13 @@ class StatusReplies:
         self._stats = stats
 
     def requests(self) -> RequestHandlers:
-        """Return the handler of `Status`."""
-        return {m.Status: self._reply}
+        """Return the handlers of `Status` and `ListClients`."""
+        return {m.Status: self._reply, m.ListClients: self._list_clients}
+
+    def _list_clients(self, request: Request, message: m.ListClients) -> None:
+        user = cast(ClientLink, request.link).user
+        fields = report_clients(self._statistics.clients, message, user, self._clock.wall_ms())
+        request.reply(m.Result(request.number, fields))
 
     def _reply(self, request: Request, message: m.Status) -> None:
         user = None if request.is_forwarded else cast(ClientLink, request.link).user

@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 from kvclient.wire.status import DEGRADED_CAUSES
 from kvnode.server.metrics import BOUNDS_S, Histogram
 from kvnode.server.node.node import Node
+from kvnode.server.top.recorder import Recorder
 
 _METRICS: Final = (
     ("kvnode_ready", "is_ready", "1 if `/readyz` succeeds, so that the other nodes can rely on this one, else 0."),
@@ -180,6 +181,7 @@ class _NodeCollector(Collector):
             statistics.requests(),
         )
         yield from _store_metrics(self._node, is_counted=stats["keys"] is not None)
+        yield from _user_metrics(statistics.clients)
         took = {(kind,): histogram for kind, histogram in statistics.durations.items()}
         yield _histograms(
             "kvnode_request_duration_seconds kind",
@@ -196,6 +198,27 @@ class _NodeCollector(Collector):
             "Event-loop lag, measured as the delay of a periodic timer, in seconds.",
             {(): statistics.lateness},
         )
+
+
+def _user_metrics(clients: Recorder) -> Iterator[Metric]:
+    """Yield the metrics of the users that have made a call. Clients cannot choose these labels (S14)."""
+    clients.collect()
+    users = {(name,): totals for name, totals in clients.users.items()}
+    yield _family(
+        "kvnode_user_calls_total user",
+        "Calls that the user's clients have sent to this node. The label is empty in a cluster without users.",
+        {label: totals.calls for label, totals in users.items()},
+    )
+    yield _family(
+        "kvnode_user_request_bytes_total user",
+        "Bytes that this node has received from the user's clients.",
+        {label: totals.received_bytes for label, totals in users.items()},
+    )
+    yield _family(
+        "kvnode_user_reply_bytes_total user",
+        "Bytes that this node has sent to the user's clients.",
+        {label: totals.sent_bytes for label, totals in users.items()},
+    )
 
 
 def _store_metrics(node: Node, *, is_counted: bool) -> Iterator[Metric]:

@@ -502,6 +502,7 @@ class Node:
         self._clock_jumps.tick()
         if self.clock.take_step():  # leases may have expired, and their holders count on their own clocks (R234)
             self.clients.announce_health()
+        self.statistics.clients.tick(now_s)
         self.runtime.timers.call_later(TICK_S, self._tick)
 
     def _persist_time(self) -> None:

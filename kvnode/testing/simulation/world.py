@@ -473,6 +473,8 @@ class SimWorld:
 
         with (
             patch.object(client_runtime, "new_client_id", on_this_thread(client_runtime.new_client_id, new_client_id)),
+            # The process's id and name do not follow from the seed.
+            patch.object(client_runtime, "process", on_this_thread(client_runtime.process, lambda: None)),
             patch.object(client_runtime, "fraction", on_this_thread(client_runtime.fraction, fraction)),
             patch.object(client_runtime, "random_bytes", on_this_thread(client_runtime.random_bytes, random_bytes)),
             patch.object(client_runtime, "now_s", on_this_thread(client_runtime.now_s, loop.time)),

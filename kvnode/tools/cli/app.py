@@ -40,6 +40,7 @@ from kvnode.tools.cli.options import config_option, data_dir_option, expand_home
 from kvnode.tools.cli.repair import repair
 from kvnode.tools.cli.salvage import salvage
 from kvnode.tools.cli.status import status
+from kvnode.tools.cli.top import top
 from kvnode.tools.cli.transact import transact
 from kvnode.tools.cli.usage import usage
 from kvnode.tools.cli.versions import versions
@@ -57,7 +58,7 @@ _MESSAGE_CHARS_MAX = 1500
 
 
 SECTIONS = {
-    "Cluster": ("up", "down", "status", "usage", "hot", "repair", "compact", "init"),
+    "Cluster": ("up", "down", "status", "usage", "top", "hot", "repair", "compact", "init"),
     "Membership": ("ring", "join", "leave", "replace", "plan", "apply", "abort"),
     "Keys": (
         "get",
@@ -159,7 +160,7 @@ def cli() -> None:
 for _commands in (reads, writes, bulk, ring, apply, faults, gateway, security):
     for _command in _commands.COMMANDS:
         cli.add_command(_command)
-for _command in (transact, lock, status, usage, hot, init, repair, compact, versions, salvage, lab, chaos):
+for _command in (transact, lock, status, usage, top, hot, init, repair, compact, versions, salvage, lab, chaos):
     cli.add_command(_command)
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from kvclient.internal import program_named
 from kvnode.tools.admin.output import advising, notice, wrapped
 from kvnode.tools.cli import guesses, selection
 from kvnode.util import logs
@@ -86,6 +87,7 @@ class Command(click.Command):
     def invoke(self, ctx: click.Context) -> Any:
         """Configure logging and advice, then run the command."""
         ctx.with_resource(advising(partial(selection.complete_advice, ctx)))
+        ctx.with_resource(program_named(f"kvnode {self.name}"))
         level = ctx.params.pop("log_level")
         as_json = ctx.params.pop("log_json")
         if level:

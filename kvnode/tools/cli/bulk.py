@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from kvclient.internal import parse_seconds
 from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.admin.output import as_json as to_json
 from kvnode.tools.admin.output import echo, notice
@@ -25,6 +23,7 @@ from kvnode.tools.cli.options import (
     ClusterOptions,
     WholeSeconds,
     json_option,
+    parse_time_option,
     store_options,
     target_options,
     timeout_option,
@@ -41,24 +40,8 @@ _SNAPSHOT_WAIT_S = 60
 _SNAPSHOT_WAIT_S_MAX = 86_400
 
 
-def _time(context: click.Context, option: click.Parameter, text: str | None) -> datetime | None:
-    """Parse a time with a UTC offset, or a duration before now."""
-    from kvnode.tools.bulk.jsonl import parse_time
-
-    if text is None:
-        return None
-    with suppress(ValueError, OverflowError):
-        if (ago_s := parse_seconds(text)) is not None:
-            return datetime.now(UTC) - timedelta(seconds=ago_s)
-        return parse_time(text)
-    raise click.BadParameter(
-        f"{text!r:.80} is neither a time with its zone, such as 2030-12-31T14:05Z or 2030-12-31T15:05+01:00, nor a"
-        " duration before now, such as 90m"
-    )
-
-
 def _at(context: click.Context, option: click.Parameter, text: str | None) -> At | None:
-    if text is None or (time := _time(context, option, text)) is None:
+    if text is None or (time := parse_time_option(context, option, text)) is None:
         return None
     from kvnode.tools.bulk.continuous.choice import At
 
@@ -225,12 +208,15 @@ def _write_point(source: Path, at: At | None, file: Path) -> Summary:
 @click.option(
     "--since",
     metavar="TIME",
-    callback=_time,
+    callback=parse_time_option,
     help="With --dry-run, list only keys last written at or after this time, such as 2030-12-31T14:05Z, or 90m for"
     " 90 minutes ago.",
 )
 @click.option(
-    "--until", metavar="TIME", callback=_time, help="With --dry-run, list only keys last written by this time."
+    "--until",
+    metavar="TIME",
+    callback=parse_time_option,
+    help="With --dry-run, list only keys last written by this time.",
 )
 @click.option("--jsonl", "as_lines", is_flag=True, help="With --dry-run, list the keys as JSON Lines, for --only.")
 @click.option(

@@ -20,8 +20,9 @@ from kvclient.wire.status import NodeStatus
 from kvnode.config import Config, is_loopback
 from kvnode.faults import partition
 from kvnode.local import statefile
-from kvnode.tools.admin import diagnosis, probe, store_summary, survival
+from kvnode.tools.admin import diagnosis, probe, store_summary, survival, top
 from kvnode.tools.admin.replica_versions import ReplicaVersions
+from kvnode.tools.admin.top import Rename
 from kvnode.tools.cli import explain, status
 from kvnode.tools.cli.status import Stats
 
@@ -111,6 +112,10 @@ class DashboardBackend:
         """Return the output of `kvnode explain` as a title, table rows and notes, with the newest ETag."""
         etag = ReplicaVersions(stats["replicas"]).newest_etag
         return {"headers": explain.HEADERS, "etag": etag, **explain.build_parts(stats)._asdict()}
+
+    async def top(self, kv: kvclient.Kv, shown_as: Rename) -> Stats:
+        """Return the result of `kvnode top --json`, with the stores and keys that `shown_as` gives or hides."""
+        return await top.fetch(kv, rename=shown_as)
 
     async def inject_fault(self, kv: kvclient.Kv, what: str, node: str) -> None:
         """Have the supervisor inject one of `FAULTS`. Raises kvclient.AccessDenied or kvclient.InvalidRequest."""

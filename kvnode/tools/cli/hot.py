@@ -23,9 +23,11 @@ from kvnode.tools.cli.status import fetch_status
 def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
     """Show the most requested keys of the last 5 to 10 seconds, and the nodes that served them.
 
-    If a store has hash tags, the command also shows the busiest tags. A scan counts as one request for each replica
-    that takes part in it. The rates are estimates and cover only keys that you may read. The exit code is 1 if no node
-    replies.
+    Scans do not count for any key. `kvnode top` shows them, and the clients that cause the load.
+
+    If a store has hash tags, the command also shows the busiest tags. A scan counts for a tag only if its prefix has
+    the whole tag, and then once for each replica that takes part. The rates are estimates and cover only keys that you
+    may read. The exit code is 1 if no node replies.
     """
     from kvnode.tools.admin.probe import ProbeError
 

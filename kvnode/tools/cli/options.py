@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, fields
+from datetime import UTC, datetime, timedelta
 from functools import cached_property, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -84,6 +86,22 @@ class WholeSeconds(click.IntRange):
         """Return the number of seconds."""
         seconds = float(Duration().convert(value, param, ctx))
         return super().convert(int(seconds) if seconds.is_integer() else value, param, ctx)
+
+
+def parse_time_option(context: click.Context, option: click.Parameter, text: str | None) -> datetime | None:
+    """Parse a time with a UTC offset, or a duration before now."""
+    from kvnode.tools.bulk.jsonl import parse_time
+
+    if text is None:
+        return None
+    with suppress(ValueError, OverflowError):
+        if (ago_s := parse_seconds(text)) is not None:
+            return datetime.now(UTC) - timedelta(seconds=ago_s)
+        return parse_time(text)
+    raise click.BadParameter(
+        f"{text!r:.80} is neither a time with its zone, such as 2030-12-31T14:05Z or 2030-12-31T15:05+01:00, nor a"
+        " duration before now, such as 90m"
+    )
 
 
 @dataclass

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import cast
 
+from kvclient.net.addressing.program import program_fields
 from kvclient.wire import handshake
 from kvclient.wire.client_messages import Hello
 from kvclient.wire.handshake import MIN_RELEASE, PROTOCOL_VERSION, VERSION, ClientLimits, HelloFields, WelcomeFields
@@ -13,7 +14,7 @@ from kvclient.wire.handshake import MIN_RELEASE, PROTOCOL_VERSION, VERSION, Clie
 def hello(cluster: str, others: Mapping[str, str]) -> Hello:
     """Return the HELLO with which a client connects to the cluster of this name. `others` has its optional fields."""
     fields = {"protocol": PROTOCOL_VERSION, "cluster": cluster, "role": "client", "version": VERSION, **others}
-    return Hello(cast(HelloFields, fields))
+    return Hello(cast(HelloFields, {**program_fields(), **fields}))
 
 
 def why_unusable(welcome: WelcomeFields, cluster: str) -> str:

@@ -44,7 +44,9 @@ REQUESTS = [
     m.LookUpRows(1, 1, [b"key"]),
     m.ChangeMembership(1, "leave", "n1", "", 0, b""),
     m.Status(1),
+    m.ListClients(1, 0, 0),
 ]
+FOR_ANY_USER = m.Status | m.ListClients
 WRITES = {m.Mutate, m.Write, m.GetTimestamp, m.GetQuorumTimestamp, m.Merge}
 ADMINS = {
     m.RecordRestore,
@@ -71,7 +73,7 @@ def error_code(world: World, user: User | None, request: Any) -> str:
 def test_the_backup_permission_allows_only_snapshots(request_: Any) -> None:
     """S16."""
     is_denied = error_code(World(), make_user("cron", [("backup", "", "")]), request_) == codes.DENIED
-    allowed = m.TakeSnapshot | m.KeepSnapshot | m.ReadSnapshot | m.ListChanges | m.LookUpRows | m.Status
+    allowed = m.TakeSnapshot | m.KeepSnapshot | m.ReadSnapshot | m.ListChanges | m.LookUpRows | FOR_ANY_USER
     assert is_denied != isinstance(request_, allowed)
 
 
@@ -82,7 +84,7 @@ def test_the_sample_requests_cover_every_request_type() -> None:
 @pytest.mark.parametrize("request_", REQUESTS, ids=lambda request: type(request).__name__)
 def test_each_request_type_needs_its_permission_and_status_needs_none(request_: Any) -> None:
     world = World()
-    assert (error_code(world, make_user("guest", []), request_) == codes.DENIED) == (type(request_) is not m.Status)
+    assert (error_code(world, make_user("guest", []), request_) == codes.DENIED) != isinstance(request_, FOR_ANY_USER)
     reader = make_user("reader", [("read", "orders", "")])
     is_more = type(request_) in WRITES | ADMINS or (type(request_) is m.Scan and not request_.store)
     assert (error_code(world, reader, request_) == codes.DENIED) == is_more

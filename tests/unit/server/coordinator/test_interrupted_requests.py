@@ -106,7 +106,7 @@ KINDS = {
 NEVER_PLACED = {
     # These concern a node or the cluster, and no key.
     m.Status, m.AntiEntropyRequest, m.CompactionRequest, m.UsageRequest, m.ChangeMembership, m.RecordRestore,
-    m.CancelWatch,
+    m.CancelWatch, m.ListClients,
     # For these, the client asks every replica itself, and names its ring.
     m.TakeSnapshot, m.KeepSnapshot, m.ReadSnapshot, m.TakeMarkedSnapshot, m.ListChanges, m.LookUpRows,
     m.WatchPrefix, m.ReadVersions,

@@ -1,0 +1,59 @@
+"""The fields of the reply to `ListClients`, from which `kvnode top` builds its tables (R264).
+
+As in `admin_replies`, these types are checked statically, and their names are part of the wire protocol.
+"""
+
+from typing import Final, TypedDict
+
+MINUTE_MS: Final = 60_000
+HISTORY_MINUTES: Final = 60
+"""How many finished minutes a node remembers."""
+
+Subject = tuple[str, str, str, bool]
+"""The kind of a call, its store, its key, and whether that is a prefix. The store is "" if it is absent or hidden."""
+
+
+class CallEntry(TypedDict):
+    """A slow or large call."""
+
+    subject: Subject
+    time_ms: int
+    """When the node admitted the call."""
+    size_bytes: int
+    took_s: float
+
+
+class ClientEntry(TypedDict):
+    """What one process, or a group of less busy ones, has asked of the node. An unknown field is "" or 0."""
+
+    user: str
+    address: str
+    program: str
+    pid: int
+    instance: str
+    is_group: bool
+    calls: int
+    errors: int
+    received_bytes: int
+    """The bytes that the node has received from the client."""
+    sent_bytes: int
+    load: float
+    minutes: list[tuple[int, int]]
+    """Pairs of a minute since 1970 and the load in it."""
+    samples: list[tuple[Subject, float]]
+    """Some of the calls, each with the load for which it stands."""
+    slowest: list[CallEntry]
+    largest: list[CallEntry]
+
+
+class ClientsReply(TypedDict):
+    """The reply to `ListClients`."""
+
+    since_ms: int
+    """The beginning of the time that the reply covers. If the node covers none, it is not before `until_ms`."""
+    until_ms: int
+    first_ms: int
+    """The time of the node's oldest record."""
+    only_user: str
+    """The user whose clients the reply is limited to, or "" if it has all clients."""
+    clients: list[ClientEntry]

@@ -1,0 +1,78 @@
+"""Builds this node's reply to `ListClients`, with only the clients and keys that the user may see (S18)."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import Final
+
+from kvclient.wire.top import MINUTE_MS, CallEntry, ClientEntry, ClientsReply, Subject
+from kvnode.core.acl import READ, User
+from kvnode.core.client_load import PROCESS, SAMPLES_MAX, Call, Client, Period, Sample, Tally, thin
+from kvnode.server import messages as m
+from kvnode.server.top.recorder import Recorder
+
+LISTED_MAX: Final = 128
+"""The most clients in one reply, apart from the groups that sum the others."""
+
+
+def report_clients(recorder: Recorder, request: m.ListClients, user: User | None, now_ms: int) -> ClientsReply:
+    """Return the fields of the reply. `user` is None in a cluster without users."""
+    recorder.collect()
+    history = recorder.history
+    if request.since_ms:
+        periods = history.between(request.since_ms, request.until_ms)
+        since_ms = max(request.since_ms, history.first_ms)
+        until_ms = min(request.until_ms, now_ms)
+    else:
+        periods = history.recent()
+        since_ms = periods[0].from_ms
+        until_ms = now_ms
+    only_user = "" if user is None or user.is_admin else user.name
+    total = Period(since_ms)
+    minutes: defaultdict[Client, Counter[int]] = defaultdict(Counter)
+    for period in periods:
+        for client, tally in period.tallies.items():
+            if only_user in ("", client.user):
+                total.add(client, tally)
+                minutes[client][period.from_ms // MINUTE_MS] += round(tally.load)
+    total.shrink(LISTED_MAX)
+    return {
+        "since_ms": since_ms,
+        "until_ms": until_ms,
+        "first_ms": history.first_ms,
+        "only_user": only_user,
+        "clients": [_entry(client, tally, minutes[client], user) for client, tally in total.tallies.items()],
+    }
+
+
+def _entry(client: Client, tally: Tally, minutes: Counter[int], user: User | None) -> ClientEntry:
+    return {
+        "user": client.user,
+        "address": client.address,
+        "program": client.program,
+        "pid": client.pid,
+        "instance": client.instance,
+        "is_group": client.level != PROCESS,
+        "calls": tally.calls,
+        "errors": tally.errors,
+        "received_bytes": tally.received_bytes,
+        "sent_bytes": tally.sent_bytes,
+        "load": tally.load,
+        "minutes": list(minutes.items()),
+        "samples": [(_subject(sample, user), sample.load) for sample in thin(tally.samples, SAMPLES_MAX // 2)],
+        "slowest": [_call(call, user) for call in tally.slowest],
+        "largest": [_call(call, user) for call in tally.largest],
+    }
+
+
+def _call(call: Call, user: User | None) -> CallEntry:
+    subject = _subject(call.sample, user)
+    return {"subject": subject, "time_ms": call.time_ms, "size_bytes": call.size_bytes, "took_s": call.took_s}
+
+
+def _subject(sample: Sample, user: User | None) -> Subject:
+    # A user's own clients may have named keys that it may not read: a denied call, or one before a reload.
+    if user is not None and not user.is_allowed(READ, sample.name):
+        return sample.kind, "", "", False
+    store, _, key = sample.name.decode(errors="replace").partition("\0")
+    return sample.kind, store, key, sample.is_prefix

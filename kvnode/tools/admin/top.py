@@ -1,0 +1,252 @@
+"""Joins the nodes' lists of their clients into one report, for `kvnode top` and the live page (R264).
+
+A client's entries from all nodes become one row. Its kind and key come from samples that are weighted by load: the
+kind with the most load, and then the narrowest key or prefix that has over a third of that kind's load. Reads of
+"user/1", "user/2" and "user/3" thus show as the prefix "user/".
+
+docs/reference/top.md describes the fields of the report.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any, Final, NamedTuple, TypeVar
+
+import kvclient
+from kvclient.internal import Partitions
+from kvclient.wire.top import MINUTE_MS, CallEntry, ClientEntry, ClientsReply, Subject
+
+TIMEOUT_S: Final = 3.0
+CLIENTS_SHOWN: Final = 10
+_SHARE_MIN: Final = 1 / 3
+_PREFIX_END: Final = re.compile(r"(?<=[/:|._-])(?![/:|])|(?<=[^0-9])(?=[0-9]+$)")
+"""Matches where a prefix of a key may end: after a separator, or before the digits at its end."""
+_SUMMED: Final = ("calls_per_s", "bytes_per_s", "errors")
+_NO_END_MS: Final = 1 << 60
+
+_Name = TypeVar("_Name")
+Report = dict[str, Any]
+Rename = Callable[[str, str], tuple[str, str] | None]
+"""Returns the names under which to show a store and a key or prefix, or None to hide them."""
+
+
+class Span(NamedTuple):
+    """Whole minutes, in Unix milliseconds."""
+
+    since_ms: int
+    until_ms: int
+
+    @classmethod
+    def covering(cls, since_ms: int, until_ms: int | None) -> Span:
+        """Return the minutes that overlap the time from `since_ms` to `until_ms`, or to now for None."""
+        end_ms = _NO_END_MS if until_ms is None else until_ms + -until_ms % MINUTE_MS
+        return cls(max(MINUTE_MS, since_ms - since_ms % MINUTE_MS), end_ms)
+
+
+class _Part(NamedTuple):
+    """One node's entry for a client."""
+
+    node: str
+    entry: ClientEntry
+
+
+def _unchanged(store: str, key: str) -> tuple[str, str]:
+    return store, key
+
+
+async def fetch(
+    kv: kvclient.Kv, span: Span | None = None, limit: int = CLIENTS_SHOWN, rename: Rename = _unchanged
+) -> Report:
+    """Return the report for `span`, or for the last seconds. Raises NotConnected if no node lists its clients."""
+    since_ms, until_ms = span or (0, 0)
+    replies, failures = await Partitions(kv).list_clients(since_ms, until_ms, TIMEOUT_S)
+    if not replies:
+        reasons = "; ".join(f"{name}: {why}" for name, why in failures.items())
+        raise kvclient.NotConnected(f"no node listed its clients ({reasons}); see `kvnode status`")
+    return join(replies, failures, span, limit, rename)
+
+
+def join(
+    replies: Mapping[str, ClientsReply],
+    failures: Mapping[str, str],
+    span: Span | None,
+    limit: int,
+    rename: Rename = _unchanged,
+) -> Report:
+    """Return the report with `limit` clients, and half as many slow and large calls. `replies` must not be empty."""
+    until_ms = max(reply["until_ms"] for reply in replies.values())
+    since_ms = min(until_ms, *(reply["since_ms"] for reply in replies.values()))
+    seconds = max(1.0, (until_ms - since_ms) / 1000)
+    clients = _by_client(replies)
+    rows = [_row(parts, seconds, rename, has_minutes=span is not None) for parts in clients]
+    rows.sort(key=lambda row: -row["load"])
+    calls_max = (limit + 1) // 2
+    report = {
+        "since": _iso(since_ms),
+        "until": _iso(until_ms),
+        "seconds": round(seconds, 1),
+        "only_user": next((reply["only_user"] for reply in replies.values() if reply["only_user"]), None),
+        "clients": rows,
+        "others": {"clients": 0, "calls_per_s": 0.0, "bytes_per_s": 0, "errors": 0},
+        "slowest": _worst([_calls(parts, rename, is_slow=True) for parts in clients], "duration_ms", calls_max),
+        "largest": _worst([_calls(parts, rename, is_slow=False) for parts in clients], "bytes", calls_max),
+        "estimates": ["load", "kind", "store", "key"],
+        "missing": [
+            *({"node": name, "before": None, "reason": why} for name, why in sorted(failures.items())),
+            *_gaps(replies, since_ms if span is None else span.since_ms),
+        ],
+    }
+    return with_fewer_rows(report, limit)
+
+
+def with_fewer_rows(report: Report, limit: int) -> Report:
+    """Return `report` with `limit` clients and half as many calls. The other clients are summed in `others`."""
+    shown, others = _busiest(report["clients"], limit)
+    before = report["others"]
+    sums = {field: before[field] + sum(row[field] for row in others) for field in _SUMMED}
+    calls_max = (limit + 1) // 2
+    return report | {
+        "clients": shown,
+        "others": {"clients": before["clients"] + len(others), **sums, "calls_per_s": round(sums["calls_per_s"], 1)},
+        "slowest": report["slowest"][:calls_max],
+        "largest": report["largest"][:calls_max],
+    }
+
+
+def _by_client(replies: Mapping[str, ClientsReply]) -> list[list[_Part]]:
+    clients: defaultdict[tuple[object, ...], list[_Part]] = defaultdict(list)
+    for node, reply in sorted(replies.items()):
+        for entry in reply["clients"]:
+            # The nodes see different addresses of a client whose machine has several.
+            place = entry["instance"] or entry["address"]
+            clients[entry["user"], place, entry["program"], entry["pid"], entry["is_group"]].append(_Part(node, entry))
+    return list(clients.values())
+
+
+def _who(parts: Sequence[_Part]) -> Report:
+    entry = parts[0].entry
+    addresses = [part.entry["address"] for part in parts]
+    return {
+        "user": entry["user"] or None,
+        "address": min(addresses, key=lambda address: address.startswith(("127.", "::1"))) or None,
+        "program": entry["program"] or None,
+        "pid": entry["pid"] or None,
+        "instance": entry["instance"] or None,
+        "is_group": entry["is_group"],
+    }
+
+
+def _row(parts: Sequence[_Part], seconds: float, rename: Rename, *, has_minutes: bool) -> Report:
+    entries = [part.entry for part in parts]
+    calls = sum(entry["calls"] for entry in entries)
+    received_bytes = sum(entry["received_bytes"] for entry in entries)
+    sent_bytes = sum(entry["sent_bytes"] for entry in entries)
+    load = sum(entry["load"] for entry in entries) / seconds
+    minutes = _sums(pair for entry in entries for pair in entry["minutes"]) if has_minutes else {}
+    peak = max(minutes, key=minutes.__getitem__, default=None)
+    if peak is not None:  # an average over an hour would hide a client that did its harm in one minute
+        load = max(load, minutes[peak] / 60)
+    samples = [(_renamed(subject, rename), weight) for entry in entries for subject, weight in entry["samples"]]
+    return {
+        **_who(parts),
+        "load": round(load, 1),
+        "peak_at": None if peak is None else _iso(peak * MINUTE_MS),
+        "calls": calls,
+        "calls_per_s": round(calls / seconds, 1),
+        "bytes_per_s": round((received_bytes + sent_bytes) / seconds),
+        "request_bytes_per_s": round(received_bytes / seconds),
+        "reply_bytes_per_s": round(sent_bytes / seconds),
+        "errors": sum(entry["errors"] for entry in entries),
+        **_subject_fields(main_subject(samples)),
+        "nodes": sorted({part.node for part in parts}),
+    }
+
+
+def _busiest(rows: list[Report], limit: int) -> tuple[list[Report], list[Report]]:
+    """Split sorted rows into those to show and the others. The clients with the most bytes and errors are shown."""
+    positions = range(len(rows))
+    columns = [[row[field] for row in rows] for field in ("bytes_per_s", "errors")]
+    leaders = [column.index(max(column)) for column in columns if any(column)]
+    chosen = list(dict.fromkeys([*positions[:1], *leaders, *positions]))[:limit]
+    return [rows[at] for at in sorted(chosen)], [rows[at] for at in positions if at not in chosen]
+
+
+def main_subject(samples: Sequence[tuple[Subject, float]]) -> Subject:
+    """Return the kind of call with the most load, and the store and the key or prefix that this kind uses most."""
+    kinds = _sums((subject[0], load) for subject, load in samples)
+    kind = max(kinds, key=kinds.__getitem__, default="")
+    loads = _sums((wider, load) for subject, load in samples if subject[0] == kind for wider in _widened(subject))
+    major = [subject for subject, load in loads.items() if load > 1.001 * _SHARE_MIN * kinds[kind]]
+    if not major:  # the client uses many stores
+        return max(loads, key=lambda subject: (loads[subject], len(subject[2])), default=(kind, "", "", False))
+    wider = {prefix for subject in major for prefix in _widened(subject) if prefix != subject}
+    narrowest = [subject for subject in major if subject not in wider]
+    return max(narrowest, key=lambda subject: (loads[subject], not subject[3], subject))
+
+
+def _widened(subject: Subject) -> set[Subject]:
+    """Return a subject and the prefixes of its key, down to the whole store."""
+    kind, store, key, _ = subject
+    if not store:
+        return {subject}
+    ends = [0, *(found.start() for found in _PREFIX_END.finditer(key))]
+    return {subject, *((kind, store, key[:end], True) for end in ends)}
+
+
+def _sums(pairs: Iterable[tuple[_Name, float]]) -> dict[_Name, float]:
+    sums: defaultdict[_Name, float] = defaultdict(float)
+    for name, amount in pairs:
+        sums[name] += amount
+    return dict(sums)
+
+
+def _renamed(subject: Subject, rename: Rename) -> Subject:
+    kind, store, key, is_prefix = subject
+    names = rename(store, key) if store else None
+    return (kind, "", "", False) if names is None else (kind, *names, is_prefix)
+
+
+def _subject_fields(subject: Subject) -> Report:
+    kind, store, key, is_prefix = subject
+    return {"kind": kind or None, "store": store or None, "key": key if store else None, "is_prefix": is_prefix}
+
+
+def _calls(parts: Sequence[_Part], rename: Rename, *, is_slow: bool) -> list[Report]:
+    """Return one client's slowest or largest calls."""
+
+    def described(node: str, call: CallEntry) -> Report:
+        return {
+            "time": _iso(call["time_ms"]),
+            **_who(parts),
+            **_subject_fields(_renamed(call["subject"], rename)),
+            "bytes": call["size_bytes"],
+            "duration_ms": round(call["took_s"] * 1000, 1),
+            "node": node,
+        }
+
+    return [described(node, call) for node, entry in parts for call in entry["slowest" if is_slow else "largest"]]
+
+
+def _worst(calls_by_client: Sequence[list[Report]], field: str, count: int) -> list[Report]:
+    """Return `count` calls with the highest `field`. No client gets a second row while another has none."""
+    ranked = [
+        (rank, call)
+        for calls in calls_by_client
+        for rank, call in enumerate(sorted(calls, key=lambda call: -call[field]))
+    ]
+    ranked.sort(key=lambda pair: (pair[0], -pair[1][field]))
+    return sorted((call for _, call in ranked[:count]), key=lambda call: -call[field])
+
+
+def _gaps(replies: Mapping[str, ClientsReply], since_ms: int) -> Iterator[Report]:
+    for node, reply in sorted(replies.items()):
+        if reply["first_ms"] > since_ms:
+            reason = "a node remembers only the last hour, and nothing before its start"
+            yield {"node": node, "before": _iso(reply["first_ms"]), "reason": reason}
+
+
+def _iso(time_ms: int) -> str:
+    return datetime.fromtimestamp(time_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

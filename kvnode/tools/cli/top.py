@@ -1,0 +1,109 @@
+"""`kvnode top`: the busiest clients, and the slowest and the largest calls, of the whole cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sys
+from contextlib import suppress
+from datetime import UTC, datetime, time, timedelta
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn
+
+import click
+
+from kvclient import NotConnected
+from kvclient.wire.top import HISTORY_MINUTES
+from kvnode.tools.admin import output
+from kvnode.tools.admin.top import CLIENTS_SHOWN, Span, fetch
+from kvnode.tools.admin.top_screen import screen
+from kvnode.tools.cli.base import command
+from kvnode.tools.cli.options import ClusterOptions, json_option, parse_time_option, target_options
+
+if TYPE_CHECKING:
+    from kvclient import Kv
+
+REFRESH_S = 2.0
+_CLEAR = "\033[H\033[2J"
+_HISTORY = timedelta(minutes=HISTORY_MINUTES)
+
+
+def _time(context: click.Context, option: click.Parameter, text: str | None) -> datetime | None:
+    """Parse a time as the other commands do, or a local time of day, which is unambiguous within an hour."""
+    if text is not None and ":" in text:
+        with suppress(ValueError):
+            of_day = time.fromisoformat(text.zfill(len("09:00")))
+            now = datetime.now(UTC)
+            days = (now.date() + timedelta(days=shift) for shift in (-1, 0, 1))
+            return min((datetime.combine(day, of_day).astimezone(UTC) for day in days), key=lambda at: abs(at - now))
+    return parse_time_option(context, option, text)
+
+
+@command(short_help="Show the busiest clients, and the slowest and the largest calls.")
+@target_options
+@json_option
+@click.option(
+    "--since",
+    metavar="TIME",
+    callback=_time,
+    help="Show the minutes from this time in the last hour: 10m for 10 minutes ago, 14:05 in local time, or"
+    " 2030-12-31T14:05Z.",
+)
+@click.option("--until", metavar="TIME", callback=_time, help="Show the minutes up to this time. Default: now.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 100),
+    help=f"Maximum number of clients; the lists of calls are half as long. Default: {CLIENTS_SHOWN}, or as many as"
+    " fit on a screen that refreshes.",
+)
+def top(
+    cluster: ClusterOptions, as_json: bool, since: datetime | None, until: datetime | None, limit: int | None
+) -> None:
+    """Show which clients cause the cluster's load, and its slowest and largest calls.
+
+    Without --since and --until, it covers the last 5 to 10 seconds, and on a terminal it refreshes until Ctrl-C.
+
+    A client is one process, shown as user@address program[pid]. Its load is its calls a second, plus 1 for each KiB,
+    plus the work of its scans. With --since or --until, that is the load of its busiest minute, and the other rates
+    are averages. A key that ends in * is a prefix.
+
+    You see no values, and only keys that you may read. Only an admin sees other users' clients. The exit code is 4 if
+    no node lists its clients.
+    """
+    span = _span(since, until)
+    if span is None and not as_json and output.is_terminal(sys.stdout):
+        with suppress(KeyboardInterrupt):  # the normal way to end it
+            cluster.run(partial(_refresh, limit=limit))
+        return
+    report = cluster.run(partial(fetch, span=span, limit=limit or CLIENTS_SHOWN))
+    output.echo(output.as_json(report) if as_json else screen(report, _columns()))
+
+
+def _span(since: datetime | None, until: datetime | None) -> Span | None:
+    if since is None and until is None:
+        return None
+    now = datetime.now(UTC)
+    if until is not None and until < now - _HISTORY:
+        raise click.UsageError("--until is over an hour ago, but the nodes remember only the last hour")
+    if since is not None and since > now:
+        raise click.UsageError("--since is in the future; pass a time in the last hour, such as 10m")
+    if since is not None and until is not None and since >= until:
+        raise click.UsageError("--since must be before --until, as in --since 10m --until 5m")
+    since_ms = int((since or now - _HISTORY).timestamp() * 1000)
+    return Span.covering(since_ms, None if until is None else int(until.timestamp() * 1000))
+
+
+def _columns() -> int | None:
+    return shutil.get_terminal_size().columns if output.is_terminal(sys.stdout) else None
+
+
+async def _refresh(kv: Kv, limit: int | None) -> NoReturn:
+    while True:
+        try:
+            report = await fetch(kv, limit=limit or CLIENTS_SHOWN)
+            size = shutil.get_terminal_size()
+            text = screen(report, size.columns, None if limit else size.lines - 1)
+        except NotConnected as error:  # the nodes may return while the operator watches
+            text = output.paragraphs([str(error)])
+        output.echo(output.SafeText(_CLEAR + text))
+        await asyncio.sleep(REFRESH_S)

@@ -1,0 +1,167 @@
+"""A node's record of its clients is bounded, loses no call, and shows each user only what it may see (R264, S18)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from support.world_time import Scheduler, WorldClock
+
+from kvclient.wire.handshake import PROGRAM_CHARACTERS_MAX
+from kvclient.wire.top import HISTORY_MINUTES, MINUTE_MS, ClientsReply
+from kvnode.config import Limits
+from kvnode.core.acl import User, make_user
+from kvnode.core.client_load import CLIENTS_MAX, GROUPS_MAX, PROCESS, SAMPLES_MAX, Client, Sample, Tally, thin
+from kvnode.server import messages as m
+from kvnode.server.net.connection import SocketLink
+from kvnode.server.top.calls import NAME_BYTES_MAX
+from kvnode.server.top.history import MINUTE_CLIENTS_MAX, History
+from kvnode.server.top.recorder import METERS_PER_TICK, Recorder
+from kvnode.server.top.report import report_clients
+
+ADMIN = make_user("admin", [("admin", "", "")])
+SHOP = make_user("shop", [("write", "default", "cart/")])
+AUDITOR = make_user("auditor", [("read", "default", "")])
+EVER = m.ListClients(1, MINUTE_MS, 1 << 60)
+
+
+class Node:
+    """A recorder with its clock."""
+
+    def __init__(self) -> None:
+        self.clock = WorldClock(Scheduler())
+        self.recorder = Recorder(self.clock)
+        self.recorder.tick(self.clock.monotonic_s())
+        self._owner = Mock()
+
+    def connect(self, user: User | None = None, **hello: Any) -> SocketLink:
+        link = SocketLink(self._owner, LIMITS)
+        link.user, link.address, link.greeting = user, "10.0.0.7", hello  # type: ignore[assignment]
+        return link
+
+    def get(self, link: SocketLink, key: bytes, size_bytes: int = 0, took_s: float = 0.0) -> None:
+        get = m.Get(1, b"default\0" + key, 0, 1, 1000, 0)
+        link.meter.sent_bytes += size_bytes
+        started_s = self.clock.monotonic_s() - took_s
+        self.recorder.on_reply(link, get, m.ItemReply(1, b"", {}), "eventual get", started_s, size_bytes, False)
+
+    def report(self, user: User | None = None) -> ClientsReply:
+        return report_clients(self.recorder, EVER, user, self.clock.wall_ms())
+
+
+LIMITS = Limits()
+
+
+async def test_a_user_sees_only_its_own_clients_and_an_admin_all() -> None:
+    node = Node()
+    node.get(node.connect(SHOP), b"cart/1")
+    node.get(node.connect(AUDITOR), b"cart/2", size_bytes=1 << 20, took_s=1)
+    assert {entry["user"] for entry in node.report(ADMIN)["clients"]} == {"shop", "auditor"}
+    assert node.report(SHOP)["only_user"] == "shop"
+    assert [entry["user"] for entry in node.report(SHOP)["clients"]] == ["shop"]
+
+
+async def test_a_user_sees_no_key_that_it_may_not_read_any_more() -> None:
+    node = Node()
+    node.get(node.connect(SHOP), b"cart/1", size_bytes=1 << 20, took_s=1)
+    assert str(node.report(SHOP)).count("cart/1") == 3  # as a sample, a slow call and a large call
+    assert "cart" not in str(node.report(make_user("shop", [("read", "default", "other/")])))
+
+
+async def test_a_denied_call_counts_as_an_error_of_its_client() -> None:
+    node = Node()
+    link = node.connect(SHOP)
+    for _ in range(5):
+        node.recorder.on_rejected(link, m.Get(1, b"default\0salary", 0, 1, 1000, 0), "eventual get")
+    (entry,) = node.report(ADMIN)["clients"]
+    assert (entry["calls"], entry["errors"], entry["samples"][0][0][2]) == (5, 5, "salary")
+
+
+async def test_a_connection_whose_token_passes_to_another_user_counts_for_that_user() -> None:
+    node = Node()
+    link = node.connect(SHOP)
+    node.get(link, b"cart/1")
+    node.recorder.collect()
+    link.user = AUDITOR
+    node.get(link, b"cart/1")
+    assert {entry["user"]: entry["calls"] for entry in node.report()["clients"]} == {"shop": 1, "auditor": 1}
+
+
+async def test_names_from_clients_are_cut_and_stay_text() -> None:
+    node = Node()
+    node.get(node.connect(program="a\x1b[2J\n" + "x" * 9000, pid=1 << 63, instance="i" * 9000), b"\xff" + b"k" * 9000)
+    (entry,) = node.report()["clients"]
+    assert entry["program"] == "a?[2J?".ljust(PROGRAM_CHARACTERS_MAX, "x")
+    assert (entry["pid"], entry["instance"]) == (0, "i" * 16)
+    assert entry["samples"][0][0] == ("eventual get", "default", "\ufffd".ljust(NAME_BYTES_MAX - 8, "k"), True)
+
+
+async def test_an_overload_does_not_make_every_call_pay_for_a_record() -> None:
+    node = Node()
+    link = node.connect()
+    for _ in range(40):
+        node.get(link, b"k", took_s=0.5)
+    node.get(link, b"worst", took_s=2)
+    (entry,) = node.report()["clients"]
+    assert len(entry["samples"]) == 4
+    assert [call["subject"][2] for call in entry["slowest"]] == ["worst", "k", "k"]
+
+
+@pytest.mark.slow
+async def test_ten_thousand_short_lived_clients_become_one_group_and_hide_no_culprit() -> None:
+    node = Node()
+    for pid in range(1, 10_001):
+        node.get(node.connect(program="job.py", pid=pid), b"job/%d" % pid)
+        if pid == 5000:
+            node.get(node.connect(program="upload.py", pid=1), b"video/7", size_bytes=5 << 20)
+    node.recorder.tick(node.clock.monotonic_s() + 6)
+    assert node.recorder.users[""].calls == METERS_PER_TICK, "one tick must collect only a part"
+    clients = sorted(node.report()["clients"], key=lambda entry: -entry["load"])
+    assert [(entry["program"], entry["is_group"]) for entry in clients[:2]] == [("job.py", True), ("upload.py", False)]
+    assert sum(entry["calls"] for entry in clients) == node.recorder.users[""].calls == 10_001
+    assert all(len(period.tallies) <= CLIENTS_MAX for period in node.recorder.history.recent())
+    assert all(len(tally.samples) <= SAMPLES_MAX for tally in node.recorder.history.recent()[-1].tallies.values())
+
+
+def distinct_clients(count: int) -> Iterator[tuple[Client, Tally]]:
+    for number in range(count):
+        tally = Tally()
+        tally.calls = 1
+        yield Client("shop", f"10.0.0.{number}", f"program{number}", number, "", PROCESS), tally
+
+
+def test_a_finished_minute_is_bounded_whatever_the_clients_are_called() -> None:
+    history = History()
+    history.begin_slot(MINUTE_MS)
+    for client, tally in distinct_clients(1000):
+        history.add(client, tally)
+    history.begin_slot(2 * MINUTE_MS)
+    (minute,) = history.between(MINUTE_MS, 2 * MINUTE_MS)
+    assert len(minute.tallies) == MINUTE_CLIENTS_MAX + 2 * GROUPS_MAX + 1
+    assert sum(tally.calls for tally in minute.tallies.values()) == 1000
+
+
+def test_the_history_covers_one_hour() -> None:
+    history = History()
+    for minute in range(100, 201):
+        history.begin_slot(minute * MINUTE_MS)
+    assert history.first_ms == (200 - HISTORY_MINUTES) * MINUTE_MS
+
+
+def test_the_calls_before_a_pause_are_not_among_the_last_seconds() -> None:
+    history = History()
+    history.begin_slot(MINUTE_MS)
+    history.add(*next(distinct_clients(1)))
+    history.begin_slot(MINUTE_MS + 40_000)
+    assert [period.tallies for period in history.recent()] == [{}, {}]
+
+
+@pytest.mark.parametrize("position", [0, 17, 99])
+def test_thinning_keeps_the_total_load_and_each_heavy_sample(position: int) -> None:
+    samples = [Sample("get", b"%d" % at, False, 20.0 if at == position else 1.0) for at in range(100)]
+    kept = thin(samples, 8)
+    assert len(kept) <= 8
+    assert sum(sample.load for sample in kept) == pytest.approx(119)
+    assert b"%d" % position in [sample.name for sample in kept]
