@@ -108,7 +108,8 @@ async def test_looking_at_a_key_repairs_nothing_and_predicts_the_next_read(world
         await asyncio.sleep(15)
         store = kv.store("default", **options)
         for key in KEYS[:8]:
-            assert (await Partitions(kv).peek("default", key)).value == "new"
+            item, replied = await Partitions(kv).peek("default", key)
+            assert (item.value, replied) == ("new", 3)
             await asyncio.sleep(0.1)
             agreement, prediction = build_parts(await store.explain(key)).notes
             assert agreement == "the replicas differ: n3 is stale"

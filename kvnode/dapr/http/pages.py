@@ -46,13 +46,11 @@ _START = """SwaggerUIBundle({url: "openapi.json", dom_id: "#page", deepLinking: 
 """
 _POLICY = "default-src 'self'; img-src 'self' data:; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'"
 _HEADERS = {"content-security-policy": _POLICY, "x-content-type-options": "nosniff"}
+_LIVE_SCRIPTS = ("live.js", "keys.js", "editor.js", "replicas.js", "answers.js", "common.js")
 _LIVE_FILES = {
     "/": ("live.html", "text/html"),
     "/live/live.css": ("live.css", "text/css"),
-    "/live/live.js": ("live.js", "text/javascript"),
-    "/live/keys.js": ("keys.js", "text/javascript"),
-    "/live/replicas.js": ("replicas.js", "text/javascript"),
-    "/live/common.js": ("common.js", "text/javascript"),
+    **{f"/live/{name}": (name, "text/javascript") for name in _LIVE_SCRIPTS},
 }
 _LIVE_POLICY = (
     "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none';"

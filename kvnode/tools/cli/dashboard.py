@@ -35,6 +35,7 @@ It is less than the gateway's shutdown timeout. The supervisor still completes a
 _NODE_FIELDS = (
     "node",
     "state",
+    "incarnation",
     "address",
     "keys",
     "bytes",
@@ -110,8 +111,14 @@ class DashboardBackend:
 
     def explain(self, stats: Stats) -> Stats:
         """Return the output of `kvnode explain` as a title, table rows and notes, with the newest ETag."""
-        etag = ReplicaVersions(stats["replicas"]).newest_etag
-        return {"headers": explain.HEADERS, "etag": etag, **explain.build_parts(stats)._asdict()}
+        replicas = stats["replicas"]
+        return {
+            "headers": explain.HEADERS,
+            "etag": ReplicaVersions(replicas).newest_etag,
+            "replied": sum("error" not in replica for replica in replicas),
+            "replicas": len(replicas),
+            **explain.build_parts(stats)._asdict(),
+        }
 
     async def top(self, kv: kvclient.Kv, shown_as: Rename) -> Stats:
         """Return the result of `kvnode top --json`, with the stores and keys that `shown_as` gives or hides."""

@@ -19,6 +19,9 @@ HEADERS = ("replica", "state", "version", "value")
 _BALLOT = re.compile(r"(up to )?(\d+)\.(\d+)(?:@([0-9a-f]{16})/(\d+)#(\d+))?")
 """Matches a ballot as formatted by `kvnode.core.model.version`."""
 _VERSION = re.compile(r"(no strong change|\S+) \+ (\d+)\.\d+@.*")
+_ESCAPED_BYTE = re.compile(r"\\x[0-9a-f]{2}|\\u00[0189][0-9a-f]")
+"""Matches a byte that is not UTF-8, or a control character, after escaping."""
+_ESCAPED_BYTES_MAX = 4
 
 Stats = Mapping[str, Any]
 
@@ -107,7 +110,7 @@ def _row(replica: Stats, versions: ReplicaVersions) -> list[object]:
 def _value(copy: Stats | None) -> str:
     if copy is None or "begins" not in copy:
         return "(deleted)" if copy else "(absent)"
-    text = sanitize_line(copy["begins"])
+    text = _excerpt(copy["begins"])
     remarks = []
     if not text or text.endswith("..."):
         remarks.append(copy["value"])
@@ -115,6 +118,13 @@ def _value(copy: Stats | None) -> str:
         at = datetime.fromtimestamp(copy["expires_ms"] / 1000, UTC)
         remarks.append("expired" if _has_expired(copy) else f"until {at:%Y-%m-%dT%H:%M:%SZ}")
     return f"{text} ({', '.join(remarks)})" if remarks else text
+
+
+def _excerpt(begins: str) -> str:
+    """Escape the beginning of a value. Binary data grows up to sixfold by that, so only a few escapes are kept."""
+    text = sanitize_line(begins)
+    escapes = list(_ESCAPED_BYTE.finditer(text))
+    return f"{text[: escapes[_ESCAPED_BYTES_MAX].start()]}..." if len(escapes) > _ESCAPED_BYTES_MAX else text
 
 
 def _has_expired(copy: Stats) -> bool:
@@ -125,7 +135,7 @@ def _result(copy: Stats | None) -> str:
     """Describe what a read of `copy` returns."""
     if copy is None or "begins" not in copy or _has_expired(copy):
         return "nothing"
-    return sanitize_line(copy["begins"] or copy["value"])
+    return _excerpt(copy["begins"] or copy["value"])
 
 
 def _paxos(stats: Stats, names: _BallotNames) -> Iterator[str]:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from kvclient import tasks
 from kvclient.consistency import ReadPlan
 from kvclient.errors import AccessDenied
+from kvclient.item import Item, item_from_body
 from kvclient.net.connections.hedging import NEVER
 from kvclient.net.connections.replies import UNSENT, ClientRequest
 from kvclient.net.routing.pool import ConnectionPool
@@ -85,8 +86,16 @@ async def explain_key(
     }
 
 
-async def peek(context: ClientContext, name: bytes, timeout_s: float) -> bytes:
-    """Return the body of the newest copy that a reachable replica has of the key `name`, without a read repair."""
+class Peeked(NamedTuple):
+    """The newest copy of a key among the replicas that replied."""
+
+    item: Item | None
+    replied: int
+    """The number of replicas whose copies were compared."""
+
+
+async def peek(context: ClientContext, key: str, name: bytes, timeout_s: float) -> Peeked:
+    """Return the newest copy that a reachable replica has of the key `name`, without a read repair."""
     deadline_s = context.loop.time() + timeout_s
     timeout_ms = max(1, int(timeout_s * 1000))
     await context.pool.reconnect_idle(deadline_s)
@@ -101,7 +110,9 @@ async def peek(context: ClientContext, name: bytes, timeout_s: float) -> bytes:
     newest = max(versions, key=versions.__getitem__, default=None)
     get = Get(number=0, name=name, strong=0, r=1, timeout_ms=timeout_ms, explain=0)
     first = UNSENT if newest is None else await send(context, newest, get, deadline_s, 0, NEVER)
-    return (await read.resume(context, get, deadline_s, newest, first, Version(b""))).body
+    body = (await read.resume(context, get, deadline_s, newest, first, Version(b""))).body
+    # If the newest replica has failed meanwhile, the body is another's, and has not been compared with any.
+    return Peeked(item_from_body(key, body), replied=len(versions) if isinstance(first, ItemReply) else 1)
 
 
 def _combine(owners: Iterable[str], replies: Mapping[str, ExplainReply], failures: Mapping[str, str]) -> Stats:

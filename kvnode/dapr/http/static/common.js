@@ -5,6 +5,11 @@ export const html = (tag, ...rest) => fill(document.createElement(tag), ...rest)
 export const svg = (tag, ...rest) => fill(document.createElementNS($("ring").namespaceURI, tag), ...rest);
 // Built from the origin, because fetch() rejects a URL with credentials, which the page's own URL may contain.
 export const url = (path, query) => new URL(`live/${path}?${new URLSearchParams(query)}`, location.origin + location.pathname);
+export const fragment = (place) => `#${new URLSearchParams(Object.entries(place).filter(([, value]) => value))}`;
+export const folderOf = (key) => key.match(/^.*(?:[/:]|\|\|)/s)?.[0] ?? "";
+
+const FOLLOWED_BYTES_MAX = 64 * 1024; // a larger value is not polled, because each query sends it between its replicas
+export const isLarge = (item) => item?.bytes > FOLLOWED_BYTES_MAX;
 
 // The characters that kvnode.util.sanitize escapes in a line: they are invisible, or reorder the text around them.
 const CONTROLS = /[\x00-\x08\x0a-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ud800-\udfff]/gu;
@@ -34,6 +39,8 @@ export function show(element, ...children) {
   if (!next.isEqualNode(element)) element.replaceChildren(...next.childNodes);
 }
 
+export const report = (id, kind, text) => show(fill($(id), { class: kind }), text);
+
 /** Give `list` one child per item, reusing its existing children. */
 export function showEach(list, items, make, update) {
   while (list.children.length > items.length) list.lastElementChild.remove();
@@ -51,13 +58,14 @@ export function size(bytes) {
 
 /**
  * Send a request to the gateway and return the response. On failure, throw an Error with the gateway's message.
- * Its `isRefusal` is true if the request is known to have had no effect.
+ * Its `isRefusal` is true if the request is known to have had no effect, and its `isPermanent` if a retry is useless.
  */
 export async function request(path, query, options) {
   const response = await fetch(url(path, query), options).catch(() => null);
   if (!response) throw new Error("the gateway is not responding");
   if (response.ok) return response;
   const { message } = await response.json().catch(() => ({}));
-  const isRefusal = response.status < 500 || (response.status === 503 && Boolean(message));
-  throw Object.assign(new Error(message ?? `the gateway returned ${response.status} ${response.statusText}`), { isRefusal });
+  const isPermanent = response.status < 500;
+  const isRefusal = isPermanent || (response.status === 503 && Boolean(message));
+  throw Object.assign(new Error(message ?? `the gateway returned ${response.status} ${response.statusText}`), { isRefusal, isPermanent });
 }

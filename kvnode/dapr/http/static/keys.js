@@ -1,89 +1,92 @@
-// The key browser: a page of keys by prefix, and the value of the open key. See key_browser.py.
-// The URL's fragment names the store, the prefix and the open key, so links and the Back button work.
+// The key browser: a page of keys by prefix, from which the editor and the replicas' card get their key. See key_browser.py.
+// The URL's fragment names the store, the prefix and the open key, so links work. The history's state has the page of
+// the list, so the Back button and a reload return to it.
 
-import { $, escaped, exact, fill, html, request, show, showEach, size } from "./common.js";
+import { ask, drawOrigin, duration, isOverdue, secondsLeft } from "./answers.js";
+import { $, exact, fill, folderOf, fragment, html, isLarge, report, request, show, showEach, size } from "./common.js";
+import { countDownEditor, listeners, mayLeave, newKey, noteNewest, opened, openInEditor, refreshEditor } from "./editor.js";
 import { isQueryDue, refreshReplicas, showReplicas } from "./replicas.js";
 
-const INDENT_MAX = 20; // levels; without a limit, formatted text grows with the square of the depth
-const FOLLOWED_KEYS_MAX = 20; // the list of a larger store is read only on request
-const FOLLOWED_BYTES_MAX = 64 * 1024; // a larger value is not polled, because each query sends it between its replicas
-const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\s*\]|\{\s*\}|[[\]{},:]|\s+/g;
+const FOLLOWED_KEYS_MAX = 20; // the list of a larger store does not follow writes, but offers to read again
 const FOLDER = /.*?(?:[/:]|\|\|)|.+/gs;
 
-let listing = { store: "", prefix: "", tokens: [""] }; // one token for each page up to the current one
+// `tokens` has one token for each page up to the current one. Once `page` has its answer, `keyCount` is the store's
+// number of keys at that time.
+let listing = { store: "", prefix: "", tokens: [""] };
 let rows = [];
-let opened = null; // the key in the editor: its store, its key unless it is new, and its description if it exists
 let stores = [];
 let sizes = {}; // N, W and R by store
-let keyCount; // of the listed store, at the last update
-
-function duration(seconds) {
-  if (seconds === null) return "none";
-  const [unit, name] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([length]) => seconds >= 2 * length) ?? [1, "s"];
-  return `${Math.floor(seconds / unit)} ${name}`;
-}
-
-/** Indent JSON, or remove its spaces. Numbers and strings stay as written, whereas parsing would round large integers. */
-function layOut(text, isIndented) {
-  try {
-    JSON.parse(text);
-  } catch {
-    return text; // removing spaces could make it valid, as in [1 2]
-  }
-  let depth = 0;
-  const newLine = (step) => `\n${"  ".repeat(Math.min(INDENT_MAX, (depth += step)))}`;
-  return text.replace(JSON_TOKEN, (token) => {
-    if (token[0] === '"') return token;
-    if (token.length > 1 || !isIndented) return token.replace(/\s/g, "");
-    if ("[{".includes(token)) return token + newLine(1);
-    if ("]}".includes(token)) return newLine(-1) + token;
-    return token === "," ? token + newLine(0) : token === ":" ? ": " : "";
-  });
-}
+let usage = []; // of the largest stores, at the last update
 
 const abridged = (etag) => etag.replace(/A{12,}/, "…"); // a run of zeros would push the distinctive part out of view
-const isLarge = (item) => item?.bytes > FOLLOWED_BYTES_MAX;
-const folderOf = (key) => key.match(/^.*(?:[/:]|\|\|)/s)?.[0] ?? "";
 const reveal = (id) => $(id).scrollIntoView({ block: "nearest" });
-const report = (id, kind, text) => show(fill($(id), { class: kind }), text);
-const json = async (...call) => (await request(...call)).json();
+const keyCount = () => usage.find(({ store }) => store === listing.store)?.keys;
 
 // -- the address
 
-export const fragment = (place) => `#${new URLSearchParams(Object.entries(place).filter(([, value]) => value))}`;
-
-/** Go to a store, prefix and key. Going to the current ones reads them again. */
-function go(place) {
-  if (fragment(place) !== location.hash) history.pushState(null, "", fragment(place));
-  follow(place.key ? "key" : "list");
-  if (place.key) reveal("replicas-card");
+/** Go to a store and prefix, and to the first page of their list. */
+function goToList(place) {
+  remember(place, [""], { isNew: fragment(place) !== location.hash });
+  $("key").value = place.prefix;
+  readStores();
+  return turnTo({ ...place, tokens: [""] });
 }
 
-/** Show what the address names. `again` is the part to read even if it has not changed. A search keeps the editor. */
-function follow(again) {
+/** Open a key, and move the focus and the view to its value. Opening the current key reads it again. */
+export async function openKey(store, key) {
+  if (!mayLeave()) return;
+  const isListed = store === listing.store;
+  const place = { store, prefix: isListed ? listing.prefix : "", key };
+  remember(place, isListed ? listing.tokens : [""], { isNew: fragment(place) !== location.hash });
+  followList(place);
+  const reading = read(store, key);
+  $("open-key").focus();
+  await reading;
+  if (document.activeElement === $("open-key")) reveal($("editor").hidden ? "key-note" : "value");
+}
+
+/** Put a place and the page of its list into the browser's history. */
+function remember(place, tokens, { isNew }) {
+  history[isNew ? "pushState" : "replaceState"]({ tokens, hasFolders: $("folders").checked }, "", place && fragment(place));
+}
+
+/** Show the list that the history names, and return a promise for it, unless it is shown already. */
+function followList({ store, prefix }) {
+  const { tokens = [""], hasFolders = $("folders").checked } = history.state ?? {};
+  const isSameList = store === listing.store && prefix === listing.prefix && hasFolders === $("folders").checked;
+  if (isSameList && tokens.at(-1) === listing.tokens.at(-1)) return null;
+  $("key").value = prefix;
+  $("folders").checked = hasFolders;
+  readStores();
+  return turnTo({ store, prefix, tokens });
+}
+
+/** Show what the address names, after a link, the Back button or a reload. An address without a key keeps the editor. */
+async function followAddress() {
   const { store = stores[0], prefix = "", key } = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
-  let listed = Promise.resolve();
-  if (again === "list" || store !== listing.store || prefix !== listing.prefix) {
-    $("key").value = prefix;
-    listed = list({ store, prefix, tokens: [""] });
-    offerStores([]);
-    json("stores").then(offerStores, () => {}); // the list reports an outage
+  const listed = followList({ store, prefix });
+  if (key && (store !== opened?.store || key !== opened.key)) {
+    if (mayLeave()) read(store, key);
+    else remember({ store, prefix, key: store === opened.store && opened.key }, listing.tokens, { isNew: false });
   }
-  if (location.hash && !again) listed.then(() => reveal(key ? "replicas-card" : "keys-card")); // the user followed a link
-  if (key && (again === "key" || store !== opened?.store || key !== opened.key)) read(store, key);
+  if (!location.hash) return;
+  await listed;
+  if (key) reveal("replicas-card");
+  else focusList();
 }
 
-export const openKey = (store, key) => go({ store, prefix: store === listing.store ? listing.prefix : "", key });
+// -- the stores
 
 /** Add stores to the menu. None is removed, so that a store stays selected after its last key is deleted. */
-export function offerStores(names) {
-  const isFirst = !stores.length;
+function offerStores(names) {
   stores = [...new Set([...stores, ...names])];
   const offered = [...new Set([...stores, listing.store])].filter(Boolean);
   showEach($("store"), offered, () => html("option", {}), (option, name) => show(fill(option, { value: name }), name.replaceAll(" ", "\u00a0"))); // a menu trims ordinary spaces
   if ($("store").value !== listing.store) $("store").value = listing.store;
-  if (isFirst && stores.length) follow();
 }
+
+/** Ask for all stores, because an update names only the largest. The list reports an outage. */
+const readStores = () => request("stores").then((response) => response.json()).then(offerStores, () => {});
 
 function drawSizes() {
   const { n, w, r } = (Object.hasOwn(sizes, listing.store) ? sizes[listing.store] : sizes.default) ?? {};
@@ -91,50 +94,85 @@ function drawSizes() {
   show(fill($("sizes"), { title: `Store ${listing.store}` }), ...(n ? [part(`N=${n}`, "replicas"), part(`W=${w}`, "per write"), part(`R=${r}`, "per read")] : []));
 }
 
-/** Follow an update of the cluster's state. The editor is left alone, because it may hold unsaved text. */
+// -- following the cluster
+
+/** Follow an update of the cluster's state. */
 export function refreshKeys(state) {
+  const countBefore = keyCount();
   sizes = state.sizes;
+  usage = state.usage?.stores ?? usage;
+  offerStores([...state.stores, ...[...usage, ...state.hot].map(({ store }) => store)]);
+  if (!listing.store && stores.length) followAddress();
   drawSizes();
   const isDue = isQueryDue(state.nodes);
-  if (isDue && !isLarge(opened)) refreshReplicas();
-  const before = keyCount;
-  keyCount = state.usage?.stores.find(({ store }) => store === listing.store)?.keys;
-  if (isDue || keyCount !== before) relist();
+  refreshReplicas({ isDue, isLarge: isLarge(opened?.shown) });
+  refreshEditor();
+  if (!listing.page) return;
+  listing.keyCount ??= keyCount();
+  drawListNote();
+  if (isOverdue(listing.page, { isLarge: rows.some(isLarge) })) list(listing);
+  else if (isDue || keyCount() !== countBefore) followWrites();
 }
 
-// -- the list
+function followWrites() {
+  const isShort = Math.min(listing.keyCount, keyCount()) <= FOLLOWED_KEYS_MAX;
+  if (listing.page && isShort && !rows.some(isLarge)) list(listing);
+}
 
-function relist() {
-  if (listing.page && keyCount <= FOLLOWED_KEYS_MAX && !rows.some(isLarge)) list(listing);
+/** Show what remains of each TTL. */
+export function countDown() {
+  rows.forEach((row, at) => show($("keys").tBodies[0].rows[at].querySelector(".ttl"), exact(ttlOf(row))));
+  countDownEditor();
 }
 
 /** Show the replicas of a key, and notice when its newest version changes. */
 function watch(store, key) {
-  let before;
-  showReplicas(store, key, (etag) => {
-    if (before !== undefined && before !== etag) relist();
-    before = etag;
-    $("outdated").hidden = !opened?.etag || !etag || etag === opened.etag;
+  return showReplicas(store, key, (etag, hasChanged) => {
+    if (hasChanged) followWrites();
+    noteNewest(store, key, etag, { hasChanged });
   });
+}
+
+const read = (store, key) => Promise.all([openInEditor(store, key), watch(store, key)]);
+
+// -- the list
+
+function ttlOf({ folder, ttl_s, at }) {
+  const left = secondsLeft(ttl_s, at);
+  return folder ? "" : left === null ? "none" : left ? duration(left) : "expired";
 }
 
 function drawRows() {
   const cell = (name, text, title = "") => html("td", { class: name, title }, exact(text));
   const make = () => html("tr", {}, html("td", {}, html("button", {})));
-  const { store, prefix, tokens, page } = listing;
+  const { store, prefix } = listing;
   const parent = $("folders").checked ? folderOf(prefix) : "";
   $("keys").hidden = !rows.length;
-  showEach($("keys").tBodies[0], rows, make, (line, { folder, key = folder, ...row }) => {
+  showEach($("keys").tBodies[0], rows, make, (line, row) => {
+    const { folder, key = folder } = row;
     show(fill(line.querySelector("button"), { title: key }), exact((key.startsWith(parent) && key.slice(parent.length)) || key));
     fill(line, { class: folder ? "folder" : "", "aria-current": !folder && opened?.store === store && opened.key === key });
     while (line.cells.length > 1) line.deleteCell(1);
     if (folder) line.append(cell("value", "folder"), cell("ttl", ""), cell("etag", ""));
-    else line.append(cell("value", row.preview, size(row.bytes)), cell("ttl", duration(row.ttl_s)), cell("etag", abridged(row.etag), row.etag));
-    line.onclick = () => go(folder ? { store, prefix: folder } : { store, prefix, key });
+    else line.append(cell("value", row.preview, size(row.bytes)), cell("ttl", ttlOf(row)), cell("etag", abridged(row.etag), row.etag));
+    line.onclick = () => (folder ? goToList({ store, prefix: folder }).then(focusList) : openKey(store, key));
   });
+}
+
+function drawListNote() {
+  const { prefix, tokens, page } = listing;
   const isAll = tokens.length === 1 && !page.token;
   const none = !isAll ? `Page ${tokens.length} is empty now.` : prefix ? "No key that you may read starts with this prefix." : "This store has no keys that you may read.";
-  report("keys-note", page.error ? "bad" : "quiet", page.error?.message ?? (rows.length ? `Page ${tokens.length}, as of ${page.time}` : none));
+  const text = rows.length ? `Page ${tokens.length}.` : none;
+  if (page.error) report("keys-note", "bad", page.error.message);
+  else if (listing.keyCount !== (keyCount() ?? listing.keyCount)) report("keys-note", "cause", `${text} The number of keys has changed.`);
+  else report("keys-note", "quiet", text);
+}
+
+/** Say who gave the list. Its names come from one replica, because comparing several would repair a stale one. */
+function drawListOrigin({ error, replied, replicas, at }) {
+  const origin = !error && `Names from 1 of ${replicas} replica${replicas === 1 ? "" : "s"}${replied ? ` and values from ${replied}` : ""},`;
+  drawOrigin($("keys-origin"), { origin, at, isPartial: replied && replied < replicas });
 }
 
 function drawPath({ store, prefix }) {
@@ -143,130 +181,80 @@ function drawPath({ store, prefix }) {
   show($("path"), ...[store, ...parts].map(link));
 }
 
+/** Read a page of the list, and show it. Return false if a later search has replaced it. */
 async function list({ store, prefix, tokens }) {
   const next = (listing = { store, prefix, tokens, page: null });
-  report("keys-note", "quiet", "Reading…");
-  drawPath(next);
-  drawSizes();
-  const page = await json("keys", { store, prefix, token: tokens.at(-1), folders: $("folders").checked }).catch((error) => ({ keys: [], error }));
-  if (listing !== next) return; // a later search has begun
-  [listing.page, rows] = [{ ...page, time: new Date().toLocaleTimeString() }, page.keys];
+  next.keyCount = keyCount();
+  const page = await ask("keys", { store, prefix, token: tokens.at(-1), folders: $("folders").checked });
+  if (listing !== next) return false;
+  listing.page = page;
+  rows = (page.keys ?? []).map((row) => ({ ...row, at: page.at }));
   drawRows();
+  drawListNote();
+  drawListOrigin(page);
   const first = rows.find((row) => row.key && !isLarge(row));
   if (!opened && first) watch(store, first.key);
   $("new").hidden = !page.may_create;
   $("earlier").disabled = tokens.length < 2;
-  $("earlier").onclick = () => list({ ...next, tokens: tokens.slice(0, -1) });
+  $("earlier").onclick = () => turnPage(tokens.slice(0, -1), $("earlier"));
   $("later").disabled = !page.token;
-  $("later").onclick = () => list({ ...next, tokens: [...tokens, page.token] });
+  $("later").onclick = () => turnPage([...tokens, page.token], $("later"));
+  return true;
 }
 
-const search = () => go({ store: $("store").value, prefix: $("key").value });
-
-// -- the open key
-
-/** Empty the key's card for `next`: a key, or a store alone for a new key. */
-function begin(next, note) {
-  opened = next;
-  show($("open-key"), next.key ? exact(next.key) : "New key", html("small", {}, exact(next.store)));
-  fill($("link"), { href: fragment({ store: next.store, prefix: folderOf(next.key ?? ""), key: next.key }) }).hidden = !next.key;
-  $("editor").hidden = !next.etag; // hiding it after a save would take the keyboard focus from its button
-  $("outdated").hidden = true;
-  report("key-note", "quiet", note);
-  if (listing.page) drawRows();
+/** Show another page of the list, from its first row. */
+async function turnTo(wanted) {
+  const listed = list(wanted);
+  $("earlier").onclick = $("later").onclick = null; // their tokens are those of the former page
+  report("keys-note", "quiet", "Reading…");
+  offerStores([]);
+  drawPath(wanted);
+  drawSizes();
+  if (await listed) $("keys").parentElement.scrollTop = 0;
 }
 
-const isJson = () => (opened.kind ?? $("kind").value) === "json";
-
-function drawValue(text) {
-  $("formatting").hidden = !isJson();
-  $("value").value = isJson() && $("format").checked ? layOut(text, true) : text;
-  $("value").rows = Math.min(18, Math.max(5, $("value").value.split("\n").length));
+async function turnPage(tokens, button) {
+  remember(null, tokens, { isNew: false });
+  await turnTo({ ...listing, tokens });
+  reveal("keys-card");
+  if (button.disabled) focusList(); // a disabled button loses the focus
 }
 
-/** Show `opened` in the editor, with the controls that apply to it. */
-function drawEditor() {
-  const { etag = "", value = "", kind, bytes, ttl_s, read_only, may_delete } = opened;
-  const isShown = { editor: true, naming: !etag, version: etag, reload: etag, save: !read_only, compacting: !read_only, delete: may_delete };
-  for (const [id, shown] of Object.entries(isShown)) $(id).hidden = !shown;
-  $("name").disabled = Boolean(etag);
-  $("value").readOnly = Boolean(read_only);
-  Object.assign($("ttl"), { value: ttl_s ?? "", disabled: Boolean(read_only), placeholder: etag ? "none" : "the store's default" });
-  show($("save"), etag ? "Save" : "Create");
-  show($("value-kind"), etag ? `Value (${kind === "json" ? "JSON" : kind}, ${size(bytes)})` : "Value");
-  show($("etag"), etag);
-  drawValue(value);
+function focusList() {
+  reveal("keys-card");
+  ($("keys").querySelector("button") ?? $("keys-note")).focus();
 }
 
-/** Show `item`, or the absence of the key if it is null, in the editor and in the list. */
-function drawItem(store, key, item, note) {
-  if (store === listing.store) rows = rows.flatMap((row) => (row.key === key ? (item ?? []) : row));
-  begin({ store, key, ...item }, note);
-  if (item) drawEditor();
-}
+const search = () => goToList({ store: $("store").value, prefix: $("key").value });
 
-async function read(store, key) {
-  begin({ store, key }, "Reading…");
+listeners.onShown = () => {
+  const { store, key, shown } = opened;
+  if (!listing.page) return;
+  if (shown.at && store === listing.store) rows = rows.flatMap((row) => (row.key !== key ? row : shown.etag ? shown : []));
+  drawRows();
+};
+listeners.onChanged = ({ isNew }) => {
+  const { store, key } = opened;
   watch(store, key);
-  const mine = opened;
-  const item = await json("key", { store, key }).catch((error) => error);
-  if (opened !== mine) return;
-  if (item instanceof Error) report("key-note", "bad", item.message);
-  else drawItem(store, key, item, item ? item.read_only : "This key does not exist.");
-}
-
-/** Change the open key on condition of its ETag, or create it. After a failure, the editor keeps what was typed. */
-async function change(method, query, body, done) {
-  const mine = opened;
-  const { store, key = $("name").value, etag } = mine;
-  if (mine.isChanging) return; // a second click would conflict with the first
-  mine.isChanging = true;
-  report("key-note", "quiet", "Writing…");
-  try {
-    const response = await request("key", { store, key, ...(etag ? { etag } : { create: true }), ...query }, { method, body });
-    const item = response.status === 204 ? null : await response.json();
-    if (opened !== mine) return;
-    drawItem(store, key, item, done);
-    watch(store, key);
-    if (etag) return;
-    history.pushState(null, "", fragment({ store, prefix: listing.prefix, key }));
-    list(listing);
-  } catch (error) {
-    const doubt = error.isRefusal ? "" : `; the change may or may not have been made, so ${etag ? "reload" : "open"} the key to find out`;
-    if (opened === mine) report("key-note", "bad", error.message + doubt);
-  } finally {
-    mine.isChanging = false;
-  }
-}
-
-addEventListener("popstate", () => stores.length && follow());
+  if (!isNew) return;
+  remember({ store, prefix: listing.prefix, key }, listing.tokens, { isNew });
+  list(listing);
+};
+addEventListener("popstate", () => stores.length && followAddress());
 $("search").onsubmit = (event) => {
   event.preventDefault();
   search();
 };
 $("store").onchange = search;
-$("folders").onchange = () => list({ ...listing, tokens: [""] });
+$("folders").onchange = () => {
+  remember(null, [""], { isNew: false });
+  turnTo({ ...listing, tokens: [""] });
+};
+$("refresh").onclick = () => {
+  report("keys-note", "quiet", "Reading…");
+  readStores();
+  list(listing);
+};
 $("open").onclick = () => ($("key").value ? openKey($("store").value, $("key").value) : $("key").focus());
 $("reload").onclick = () => read(opened.store, opened.key);
-$("new").onclick = () => {
-  begin({ store: listing.store }, "");
-  drawEditor();
-  $("name").value = listing.prefix;
-  $("name").focus();
-};
-$("kind").onchange = () => drawValue($("value").value);
-$("format").onchange = () => {
-  const [typed, stored] = [$("value").value, opened.value ?? ""];
-  drawValue(layOut(typed, false) === layOut(stored, false) ? stored : layOut(typed, false));
-};
-$("editor").onsubmit = (event) => {
-  event.preventDefault();
-  const typed = $("ttl").value;
-  const ttl = typed === "" ? (opened.etag ? "never" : "keep") : Number(typed) === opened.ttl_s ? "keep" : typed;
-  const body = isJson() && $("format").checked ? layOut($("value").value, false) : $("value").value;
-  change("PUT", { kind: isJson() ? "json" : "text", ttl }, body, opened.etag ? "Saved." : "Created.");
-};
-$("delete").onclick = () => {
-  const where = `the store ${opened.store} of the cluster ${$("cluster").textContent} at ${location.host}`;
-  if (confirm(escaped(`Delete ${opened.key} from ${where}?`))) change("DELETE", {}, null, "Deleted.");
-};
+$("new").onclick = () => mayLeave() && newKey(listing.store, listing.prefix);

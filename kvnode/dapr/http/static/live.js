@@ -1,8 +1,9 @@
 // Renders the events from dashboard.py.
 // Buttons are updated in place, so that keyboard focus survives an update.
 
-import { $, exact, fill, html, number, request, show, showEach, size, svg, url } from "./common.js";
-import { fragment, offerStores, openKey, refreshKeys } from "./keys.js";
+import { answered, drawAges, drawOrigin, noteNodes } from "./answers.js";
+import { $, exact, fill, fragment, html, number, report, request, show, showEach, size, svg, url } from "./common.js";
+import { countDown, openKey, refreshKeys } from "./keys.js";
 
 const HISTORY_MIN = 5;
 const RETRY_MS = 3000;
@@ -25,8 +26,17 @@ const figures = (named) => Object.entries(named).map(([name, value]) => html("di
 const colour = (at, count) => `oklch(var(--lightness) 0.13 ${190 + (135 * at) / Math.max(1, count - 1)})`;
 const stateOf = ({ state, degraded }) => (degraded && state === "serving" ? "degraded" : state);
 const tone = (node) => ({ serving: "good", down: "bad", unreachable: "bad" })[stateOf(node)] ?? "warn";
+const missingNodes = (nodes) => nodes.filter((node) => !node.peers).map(({ node }) => node);
 
 // -- the cards
+
+/** Say on each card of the whole cluster how many nodes gave its figures. */
+function drawOrigins({ nodes }) {
+  const missing = missingNodes(nodes);
+  const origin = answered(nodes.length - missing.length, nodes.length, "node");
+  const remark = missing.length && `${missing.join(", ")} ${missing.length > 1 ? "are" : "is"} missing`;
+  for (const line of document.querySelectorAll("[data-polled]")) drawOrigin(line, { origin, at: Date.now(), isPartial: missing.length, remark });
+}
 
 function drawStatus(kind, headline, lines) {
   $("status").className = kind;
@@ -152,9 +162,12 @@ function drawNodes({ nodes, has_faults, quorums, survives }) {
 }
 
 function drawRepair({ nodes, healing, tombstones }) {
-  const total = (name) => short(nodes.reduce((sum, node) => sum + node[name], 0));
-  show($("repair-totals"), ...figures({ "pending hints": total("hints"), "keys repaired": total("repairs"), "read repairs": total("read_repairs"), tombstones: short(tombstones) }));
-  show($("repair-notes"), ...(healing.length ? healing.map(listItem) : [html("li", { class: "quiet" }, "No node reports a pending repair.")]));
+  const missing = missingNodes(nodes);
+  const atLeast = (count) => (missing.length ? "≥ " : "") + short(count);
+  const total = (name) => atLeast(nodes.reduce((sum, node) => sum + node[name], 0));
+  show($("repair-totals"), ...figures({ "pending hints": total("hints"), "keys repaired": total("repairs"), "read repairs": total("read_repairs"), tombstones: atLeast(tombstones) }));
+  const notes = [...(missing.length ? [`The hints and repairs of ${missing.join(", ")} are missing from these figures.`] : []), ...healing];
+  show($("repair-notes"), ...(notes.length ? notes.map(listItem) : [html("li", { class: "quiet" }, "No node reports a pending repair.")]));
 }
 
 function budget({ bytes, bytes_max, when_full }) {
@@ -181,8 +194,7 @@ function drawUsage({ usage }) {
   show($("usage-note"), ...(usage.note ? [listItem(usage.note)] : []));
 }
 
-function drawHot({ hot, stores }) {
-  offerStores([...stores, ...hot.map(({ store }) => store)]);
+function drawHot({ hot }) {
   if ($("hot").querySelector(":focus-visible")) return; // do not reorder the list while a key has keyboard focus
   $("no-hot").hidden = hot.length > 0;
   showEach($("hot"), hot, () => html("li", {}, html("button", {})), ({ firstChild: button }, { store, key, per_s }) => {
@@ -201,21 +213,23 @@ function draw(state) {
   if (state.well) drawStatus("good", "Healthy", [state.well]);
   else if (state.has_quorum) drawStatus("warn", "Needs attention", state.problems);
   else drawStatus("bad", state.ring ? "Quorum lost" : "Ring unavailable", state.problems);
-  for (const card of [drawRing, drawCharts, drawNodes, drawRepair, drawEvents, drawUsage, drawHot, refreshKeys]) card(state);
+  noteNodes(state.nodes);
+  for (const card of [drawOrigins, drawRing, drawCharts, drawNodes, drawRepair, drawEvents, drawUsage, drawHot, refreshKeys]) card(state);
   reconnectAfter(EVENT_TIMEOUT_MS + 250 * state.nodes.length); // a large cluster is polled less often
 }
 
 function drawError(reason) {
   document.querySelector("main").className = "stale";
+  noteNodes([]);
   drawStatus("bad", "Disconnected", [reason]);
 }
 
 // -- the gateway
 
 async function injectFault(what, node = "") {
-  const report = (kind, text) => show(fill($("outcome"), { class: kind }), `${LABELS[what]} ${node || "the network"}: ${text}`);
-  report("quiet", "in progress…");
-  await request(`faults/${what}`, { node }, { method: "POST" }).then(() => report("quiet", "done"), (error) => report("bad", error.message));
+  const tell = (kind, text) => report("outcome", kind, `${LABELS[what]} ${node || "the network"}: ${text}`);
+  tell("quiet", "in progress…");
+  await request(`faults/${what}`, { node }, { method: "POST" }).then(() => tell("quiet", "done"), (error) => tell("bad", error.message));
 }
 
 /** Reconnect unless an event arrives within `ms`. EventSource hides the reason for a failure, so probe with fetch(). */
@@ -251,6 +265,11 @@ function listen() {
 }
 
 $("heal").onclick = () => injectFault("heal");
+setInterval(() => {
+  if (document.hidden) return;
+  drawAges();
+  countDown();
+}, 1000);
 addEventListener("resize", drawCharts);
 document.addEventListener("visibilitychange", listen);
 listen();

@@ -1,12 +1,13 @@
 // The card with each replica's version of one key, as in `kvnode explain`.
 
-import { $, exact, html, request, show } from "./common.js";
+import { answered, ask, drawOrigin, isOverdue } from "./answers.js";
+import { $, exact, html, show } from "./common.js";
 
 const TONES = { current: "good", stale: "warn", unknown: "warn", down: "bad" };
 const IDLE_UPDATES = 15; // between two queries while no node reports a change
 
 let activity, idleUpdates;
-let shown = null; // the store and the key, whether a query is pending, and what to call with the newest ETag
+let shown = null; // the store and the key, whether a query is pending, the last answer, and its newest ETag
 
 const items = (lines) => lines.map((line) => html("li", {}, line));
 
@@ -19,14 +20,15 @@ function draw(details, ...children) {
   show($("copies"), ...children);
   show($("details").lastElementChild, ...items(details));
   $("details").hidden = !details.length;
+  drawOrigin($("replicas-origin"));
 }
 
-/** Show the replicas of a key from now on. `onNewest` gets their newest ETag after each query. */
+/** Show the replicas of a key from now on. `onNewest` gets their newest ETag after each query, and whether it has changed. */
 export function showReplicas(store, key, onNewest) {
   if (store !== shown?.store || key !== shown.key) draw([], html("p", { class: "quiet" }, "Querying the replicas…"));
   shown = { store, key, onNewest };
   show($("replicas-of"), "of ", exact(key), " in ", exact(store));
-  refreshReplicas();
+  return query();
 }
 
 /** Return whether to query again after an update with `nodes`. Queries count as requests, so an idle cluster gets few. */
@@ -37,15 +39,23 @@ export function isQueryDue(nodes) {
   return idleUpdates % IDLE_UPDATES <= 0;
 }
 
-export async function refreshReplicas() {
+/** Query again after an update, if the cluster has changed. For a large value, only a change of a node's state counts. */
+export function refreshReplicas({ isDue, isLarge }) {
+  if (shown?.answer && !shown.isPending && ((isDue && !isLarge) || isOverdue(shown.answer, { isLarge }))) query();
+}
+
+async function query() {
   const mine = shown;
-  if (!mine || mine.isPending) return;
   mine.isPending = true;
-  const reply = await request("explain", { store: mine.store, key: mine.key }).then((response) => response.json()).catch((error) => error);
-  mine.isPending = false;
+  const answer = await ask("explain", { store: mine.store, key: mine.key });
+  Object.assign(mine, { isPending: false, answer });
   if (shown !== mine) return;
-  if (reply instanceof Error) return draw([], html("p", { class: "bad" }, reply.message));
-  const head = html("tr", {}, ...reply.headers.map((name) => html("th", {}, name)));
-  draw(reply.details, html("table", {}, head, ...reply.rows.map(row)), html("ul", {}, ...items(reply.notes)), html("p", { class: "quiet" }, reply.title));
-  mine.onNewest(reply.etag);
+  if (answer.error) return draw([], html("p", { class: "bad" }, answer.error.message));
+  const { headers, rows, notes, title, details, etag, replied, replicas, at } = answer;
+  const head = html("tr", {}, ...headers.map((name) => html("th", {}, name)));
+  draw(details, html("table", {}, head, ...rows.map(row)), html("ul", {}, ...items(notes)), html("p", { class: "quiet" }, title));
+  drawOrigin($("replicas-origin"), { origin: answered(replied, replicas, "replica"), at, isPartial: replied < replicas });
+  const hasChanged = mine.etag !== undefined && mine.etag !== etag;
+  mine.etag = etag;
+  mine.onNewest(etag, hasChanged);
 }

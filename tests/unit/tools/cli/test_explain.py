@@ -63,6 +63,12 @@ def test_each_replica_has_a_state_a_version_and_a_value() -> None:
     ]
 
 
+def test_binary_data_is_abridged_to_a_few_bytes() -> None:
+    *_, row, _, read = explain_lines(written("n1", 0, "PK\x03\x04\\xff\0" * 5))
+    assert row.endswith(r"UTC PK\u0003\u0004\xff\u0000PK... (45 bytes)")
+    assert read.endswith(r"returns PK\u0003\u0004\xff\u0000PK...")
+
+
 @pytest.mark.parametrize(
     ("older", "newer", "names"),
     [

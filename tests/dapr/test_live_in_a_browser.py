@@ -1,0 +1,501 @@
+"""The live page in headless Chromium, if it and Playwright are installed. Most tests share a browser and a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shutil
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+import pytest_asyncio
+from support.live_pages import TOKEN, proxied
+from support.real_clusters import RealCluster
+
+import kvclient
+from kvnode import config as configuration
+from kvnode.local import daemon, plan, statefile
+from kvnode.util.sanitize import sanitize_line
+
+with suppress(ImportError):  # The `browser` fixture skips the tests that need Playwright.
+    from playwright.async_api import Browser, Dialog, Page, Request, Route, async_playwright, expect
+
+pytestmark = [pytest.mark.extras, pytest.mark.asyncio(loop_scope="module")]
+
+MARKUP = "<img src=x onerror=alert(1)>"
+ANY_TEXT = re.compile(".")
+CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+PHONE = {"width": 390, "height": 660}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def browser() -> AsyncIterator[Browser]:
+    if CHROMIUM is None:
+        pytest.skip("Chromium is not installed")
+    pytest.importorskip("playwright.async_api", reason="Playwright is not installed (see .ci/requirements.lock)")
+    expect.set_options(timeout=60_000)
+    async with async_playwright() as playwright, await playwright.chromium.launch(executable_path=CHROMIUM) as browser:
+        yield browser
+
+
+@pytest.fixture(scope="module")
+def playground(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+    with proxied(tmp_path_factory.mktemp("live"), 3) as running:
+        yield running
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def tab(browser: Browser) -> AsyncIterator[Page]:
+    """An empty tab. The test fails if a page throws an error, or requests anything from another origin."""
+    wrong = list[object]()
+    async with await browser.new_context(http_credentials={"username": "anybody", "password": TOKEN}) as context:
+        tab = await context.new_page()
+
+        def check_origin(request: Request) -> None:
+            if not request.is_navigation_request() and urlsplit(request.url).netloc != urlsplit(tab.url).netloc:
+                wrong.append(request)
+
+        tab.on("pageerror", lambda error: wrong.append(error))
+        tab.on("request", check_origin)
+        yield tab
+    assert wrong == []
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def page(tab: Page, playground: RealCluster) -> AsyncIterator[Page]:
+    """The live page of the healthy playground. Processes that the test leaves down are restarted."""
+    await tab.goto(playground.config.gateway.url)
+    await expect(tab.locator("#headline")).to_have_text("Healthy")
+    yield tab
+    state = statefile.running(playground.directory)
+    down = [child.id for child in (*state.nodes, state.gateway) if child.state == "down"]
+    await control(playground, "restart", *down)
+
+
+async def control(cluster: RealCluster, what: str, *names: str) -> None:
+    for name in names:
+        await asyncio.to_thread(cluster.control, what, name)
+
+
+async def put(cluster: RealCluster, values: dict[str, object], **options: Any) -> None:
+    """Write keys of the gateway's application, by default to all three replicas."""
+    async with kvclient.connect(cluster.addresses, timeout=30) as kv:
+        await kv.put_many({f"app||{key}": value for key, value in values.items()}, **({"w": 3} | options))
+
+
+async def search(page: Page, text: str, button: str = "Search") -> None:
+    await page.get_by_label("Prefix or key").fill(text)
+    await page.get_by_role("button", name=button, exact=True).click()
+
+
+async def move_clock(page: Page, seconds: float) -> None:
+    """Put the page's clock ahead of the real one, without firing its timers."""
+    await page.clock.set_system_time(time.time() + seconds)
+
+
+# -- keys and faults
+
+
+async def test_a_hot_key_links_to_its_replicas_and_markup_is_escaped(page: Page, playground: RealCluster) -> None:
+    key = MARKUP + "k" * 200
+    hot = page.locator("#hot button", has_text="k" * 200)  # the keys of earlier tests may still be listed
+    async with kvclient.connect(playground.addresses) as kv, asyncio.timeout(60):
+        await kv.put(f"app||{key}", MARKUP, consistency="strong")
+        while not (await hot.count() and await page.locator("#p99 polyline").count()):
+            await asyncio.gather(
+                *(kv.get(name) for name in [f"app||{key}"] * 50 + ["other||k"] * 99), asyncio.sleep(0.1)
+            )
+    await hot.press("Enter")
+    await expect(page.locator("#open-key > bdi")).to_have_text(key)
+    await expect(page.locator("#hot")).not_to_contain_text("other")
+    await expect(page.locator("#usage tr", has_text="default").locator("td").nth(1)).to_have_text(re.compile("^[1-9]"))
+    await expect(page.locator("#copies table")).to_contain_text(MARKUP[:20])
+    await expect(page.locator("img")).to_have_count(0)
+    for width in (400, 800, 1600):
+        await page.set_viewport_size({"width": width, "height": 900})
+        await page.evaluate("new Promise(requestAnimationFrame)")
+        assert await page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+async def test_keys_can_be_found_edited_and_deleted_by_their_etags(page: Page, playground: RealCluster) -> None:
+    rows, note, value = page.locator("#keys tbody tr"), page.locator("#key-note"), page.locator("#value")
+    async with kvclient.connect(playground.addresses, consistency="strong") as kv:
+        await kv.put_many({f"app||page:{number:02}": number for number in range(21)} | {"other||page:": 0})
+        name = f"app||page:{MARKUP}"
+        first = await kv.put(name, MARKUP, ttl=1000)
+        await page.get_by_label("Prefix or key").fill("page:")
+        await page.get_by_label("Prefix or key").press("Enter")
+        await expect(rows.last.locator("button")).to_have_text("19")
+        await page.get_by_role("button", name="Next").click()
+        await expect(rows.locator("button")).to_have_text(["20", MARKUP])
+        await expect(rows.last.locator("td")).to_have_text([MARKUP, f'"{MARKUP}"', "16 min", ANY_TEXT])
+        await expect(rows.last.locator(".etag")).to_have_attribute("title", first.etag)
+        await rows.last.locator("button").press("Enter")
+        await expect(value).to_have_value(f'"{MARKUP}"')
+        await expect(page.locator("img")).to_have_count(0)
+
+        async def save(text: str, expected: str) -> None:
+            await value.fill(text)
+            await page.get_by_role("button", name="Save").click()
+            await expect(note).to_contain_text(expected)
+
+        await save("{oops", "not valid JSON")
+        await save("[1]", "Saved")
+        saved = await kv.get(name)
+        assert (saved.value, saved.expires_at) == ([1], first.expires_at)
+        await expect(page.locator("#ttl")).to_have_value(ANY_TEXT)
+        await value.fill("[2]")  # a value without an edit may be read again
+        await kv.put(name, "concurrent")
+        await save("[2]", "has changed")
+        await expect(value).to_have_value("[2]")
+        await page.get_by_role("button", name="Reload").click()
+        await expect(value).to_have_value('"concurrent"')
+        page.once("dialog", lambda dialog: asyncio.ensure_future(dialog.accept()))
+        async with page.expect_event("dialog") as asked:
+            await page.get_by_role("button", name="Delete").click()
+        assert re.search(r"of the cluster \S+ at \S+:\d+\?$", (await asked.value).message)
+        await expect(rows).to_have_count(1)
+        assert await kv.get(name) is None
+
+
+async def test_a_key_can_be_created_in_a_folder_and_opened_by_its_link(page: Page, playground: RealCluster) -> None:
+    note, value, rows = page.locator("#key-note"), page.locator("#value"), page.locator("#keys tbody button")
+    key, stored = "0/a:b &#%\u202e", '{"n":12345678901234567890,"s":" {a, \\"b\\": 1} ","e":[],"f":[1.0]}'
+
+    async def create(text: str, expected: str) -> None:
+        await page.get_by_role("button", name="New key").click()
+        await page.get_by_label("Name").fill(key)
+        await value.fill(text)
+        await page.get_by_role("button", name="Create").click()
+        await expect(note).to_contain_text(expected)
+
+    page.on("dialog", lambda dialog: dialog.accept())  # a value that was refused is an unsaved edit
+    await create("[1 2]", "not valid JSON")
+    await create(stored.replace(',"', ',\n "'), "Created")
+    link = await page.get_by_role("link", name="Link").evaluate("link => link.href")
+    await create("0", "already exists")
+    async with kvclient.connect(playground.addresses, consistency="strong") as kv:
+        assert (await kv.get(f"app||{key}")).raw == stored.encode()
+        await kv.put(f"app||{key}", kvclient.RawJson(stored), w=3)  # the list may read any replica
+    await page.get_by_label("Folders").uncheck()
+    await expect(rows.first).to_have_text(sanitize_line(key))
+    await page.get_by_label("Folders").check()
+    for folder in ("0/", "a:"):
+        await page.get_by_role("button", name=folder, exact=True).click()
+    await expect(rows).to_have_text(["b &#%\\u202e"])
+    await page.go_back()
+    await expect(rows).to_have_text(["a:"])
+
+    await page.goto("about:blank")
+    await page.goto(link)
+    await expect(page.locator("#open-key > bdi")).to_have_text(sanitize_line(key))
+    await expect(value).to_have_value(json.dumps(json.loads(stored), indent=2))
+    await page.get_by_label("Formatted").uncheck()
+    await expect(value).to_have_value(stored)
+    await page.route("**/live/key?*", lambda route: route.abort())
+    await page.get_by_role("button", name="Save").click()
+    await expect(note).to_contain_text("may or may not have been made")
+
+    denied = {
+        "key": "k",
+        "preview": "1",
+        "ttl_s": None,
+        "etag": "e",
+        "value": "1",
+        "kind": "json",
+        "bytes": 1,
+        "read_only": "No.",
+        "may_delete": False,
+        "replied": 3,
+        "replicas": 3,
+    }
+    await page.route("**/live/key?*", lambda route: route.fulfill(json=denied))
+    await page.get_by_role("button", name="Reload").click()
+    await expect(page.locator("#editor button:visible")).to_have_text(["Reload"])
+
+    characters = "".join(map(chr, (*range(0x2100), 0xFEFF, 0x1F600)))
+    escape = "async (text) => (await import('/live/common.js')).escaped(text)"
+    assert await page.evaluate(escape, characters) == sanitize_line(characters)
+
+
+async def test_spaces_are_shown_exactly_and_links_show_their_keys(page: Page, playground: RealCluster) -> None:
+    names, rows = ["  a", "a", "a  b", "a b  "], page.locator("#keys tbody button")
+    async with kvclient.connect(playground.addresses) as kv:
+        await kv.put_many({f"app||spaces/{name}": 1 for name in names}, w=3)
+    await page.set_viewport_size({"width": 500, "height": 600})
+    await page.goto("about:blank")
+    await page.goto(f"{playground.config.gateway.url}/#store=default&prefix=spaces%2F")
+    await expect(rows).to_have_count(len(names))
+    await expect(rows.last).to_be_in_viewport()
+    assert await rows.all_inner_texts() == names
+    assert await page.locator("#keys .spaces").all_inner_texts() == ["  ", "  "]
+
+    await rows.last.click()
+    await expect(page.locator("#value")).to_have_value("1")
+    assert await page.locator("#open-key > bdi").inner_text() == "spaces/a b  "
+    link = await page.get_by_role("link", name="Link").evaluate("link => link.href")
+    await page.goto("about:blank")
+    await page.goto(link)
+    await expect(page.locator('#keys [aria-current="true"] button')).to_have_text("a b")
+    await expect(page.locator("#copies table")).to_be_in_viewport()
+
+    await page.locator("#usage a", has_text="default").click()
+    await expect(page.locator("#path a")).to_have_count(1)
+    await expect(rows.first).to_be_in_viewport()
+
+
+async def test_faults_can_be_injected_and_removed_by_keyboard(page: Page, playground: RealCluster) -> None:
+    headline = page.locator("#headline")
+    await page.get_by_label("Kill n3").press("Enter")
+    await expect(page.locator("#problems li")).to_have_text([re.compile("^n3 is down")])
+    await expect(headline).to_have_text("Needs attention")
+    await expect(page.get_by_label("Restart n3")).to_be_focused()
+    await page.keyboard.press("Shift+Tab")  # Moves to the button that isolates n2.
+    await page.keyboard.press("Enter")
+    await expect(headline).to_have_text("Quorum lost")
+    await expect(page.locator("#ring line.broken")).to_have_count(1)
+    await expect(page.locator("#nodes .cause").nth(1)).to_contain_text("majority")
+    await expect(page.locator("#events")).to_contain_text("n3 is unreachable")
+    await expect(page.locator("#errors .marker.bad").first).to_be_attached()
+    for name in ("Heal the network", "Restart n3", "Pause n1", "Resume n1"):
+        await page.get_by_role("button", name=name).press("Enter")
+        await expect(page.locator("#outcome")).to_contain_text(f"{name}: done")
+    await expect(headline).to_have_text("Healthy")
+
+
+async def test_the_first_screen_shows_a_stale_replica_until_a_read_repairs_it(tab: Page, tmp_path: Path) -> None:
+    stores = {"default": configuration.StoreConfig(replicas=2, w=1, r=2)}
+    with proxied(tmp_path, 2, "--hold-repair", stores=stores) as cluster:
+        async with kvclient.connect(cluster.addresses, timeout=30) as kv:
+            await kv.put("app||tea", "assam", w=2)
+            cluster.control("kill", "n2")
+            await kv.put("app||tea", "sencha")
+            cluster.control("restart", "n2")
+            await tab.goto(f"{cluster.config.gateway.url}/#store=default&key=tea")
+            row = tab.locator("#copies tr", has_text="n2")
+            for _ in range(2):  # the second visit would show a repair by the first
+                await tab.reload()
+                await expect(tab.locator("#value")).to_have_value('"sencha"')
+                await expect(tab.locator("#keys")).to_contain_text("sencha")
+                await expect(row.locator("td")).to_have_text(["n2", "stale", ANY_TEXT, '"assam"'])
+            await expect(tab.locator("#sizes b")).to_have_text(["N=2", "W=1", "R=2"])
+            for part in (tab.locator("#sizes"), row):
+                await expect(part).to_be_in_viewport(ratio=1)
+            await kv.get("app||tea")
+            await expect(row.locator("td")).to_have_text(["n2", "current", ANY_TEXT, '"sencha"'])
+
+
+async def test_a_short_list_follows_writes_that_keep_the_number_of_keys(tab: Page, tmp_path: Path) -> None:
+    with proxied(tmp_path, 1, stores={"default": configuration.StoreConfig(replicas=1)}) as cluster:
+        async with kvclient.connect(cluster.addresses, timeout=30) as kv:
+            await kv.put_many({"app||ada": "watched", "app||tea": "assam"}, raise_errors=True)
+            await tab.goto(f"{cluster.config.gateway.url}/#store=default")
+            await expect(tab.locator("#usage tr", has_text="default").locator("td").nth(1)).to_have_text("2")
+            await expect(tab.locator("#keys")).to_contain_text("assam")
+            await kv.put("app||tea", "sencha")
+            await expect(tab.locator("#keys")).to_contain_text("sencha", timeout=20_000)
+
+
+# -- in an outage
+
+
+async def test_a_large_key_shows_which_replicas_are_down_and_keeps_an_edit(page: Page, playground: RealCluster) -> None:
+    await put(playground, {"large": b"x" * 70_000})
+    await search(page, "large", "Open")
+    await expect(page.locator("#copies .state")).to_have_text(["current"] * 3)
+    await expect(page.locator("#key-origin")).to_contain_text("3 of 3 replicas answered")
+    await page.locator("#value").fill("unsaved")
+    await control(playground, "kill", "n1", "n2")
+    await expect(page.locator("#copies tr.bad b")).to_have_count(2)
+    await expect(page.locator("#copies")).to_contain_text("n1, n2 did not reply")
+    for card in ("replicas", "key"):
+        await expect(page.locator(f"#{card}-origin")).to_contain_text("1 of 3 replicas answered")
+    await expect(page.locator("#value")).to_have_value("unsaved")
+
+
+async def test_the_cards_name_a_node_with_hints_that_is_down_and_recover_from_a_stale_replica(
+    page: Page, playground: RealCluster
+) -> None:
+    # n3 misses a write, for which the others keep a hint. They are killed before n3 returns, so only n3 answers.
+    hints, origin = page.locator("#repair-totals dd").first, page.locator("#key-origin")
+    await control(playground, "kill", "n3")
+    await put(playground, {"missed": "tea"}, w=2)
+    await expect(page.locator("#repair-notes")).to_contain_text("queued for n3")
+    await control(playground, "kill", "n1", "n2")
+    await control(playground, "restart", "n3")
+    await expect(page.locator("#repair-notes")).to_contain_text("The hints and repairs of n1, n2 are missing")
+    await expect(hints).to_have_text("≥ 0")
+    for card in await page.locator("main section:visible:not(#keys-card, #key-card, #replicas-card)").all():
+        await expect(card.locator(".origin")).to_have_text(re.compile("^1 of 3 nodes answered .*; n1, n2 are missing"))
+
+    await search(page, "missed")
+    await search(page, "missed", "Open")
+    await expect(origin).to_contain_text("1 of 3 replicas answered")
+    await expect(page.locator("#key-note")).to_contain_text("but the others may")
+    await control(playground, "restart", "n1", "n2")
+    await expect(page.locator("#value")).to_have_value('"tea"')
+    await expect(origin).to_contain_text("3 of 3 replicas answered")
+    await expect(page.locator("#keys")).to_contain_text("tea")
+    await expect(page.locator("#keys-origin")).to_contain_text("Names from 1 of 3 replicas and values from 3")
+    await expect(hints).to_have_text("0")
+
+
+async def test_the_page_reports_a_lost_gateway_and_its_cards_recover(page: Page, playground: RealCluster) -> None:
+    await put(playground, {f"lost/{number:02}": number for number in range(21)})
+    await control(playground, "kill", "gateway")
+    await expect(page.locator("#headline")).to_have_text("Disconnected")
+    await search(page, "lost/")
+    await search(page, "lost/07", "Open")
+    for part in ("#keys-note", "#key-note", "#copies"):
+        await expect(page.locator(part)).to_have_text("the gateway is not responding")
+    await move_clock(page, 600)
+    await expect(page.locator("#nodes-card .origin")).to_contain_text("nodes answered 10 min ago")
+    await move_clock(page, -600)  # only the gateway's return can now make the cards read again
+    await control(playground, "restart", "gateway")
+    await expect(page.locator("#headline")).to_have_text("Healthy")
+    await expect(page.locator("#keys tbody tr")).to_have_count(20)
+    await expect(page.locator("#value")).to_have_value("7")
+    await expect(page.locator("#copies .state")).to_have_text(["current"] * 3)
+    await expect(page.locator("main")).not_to_contain_text("not responding")
+
+
+# -- as time passes
+
+
+async def test_a_ttl_counts_down_until_the_key_has_expired(page: Page, playground: RealCluster) -> None:
+    ttl, listed = page.locator("#ttl"), page.locator("#keys td.ttl")
+    await put(playground, {"brief": 1}, ttl=3 * 3600)
+    await search(page, "brief")
+    await page.locator("#keys button", has_text="brief").click()
+    await expect(ttl).to_have_value(re.compile(r"^10\d{3}$"))
+    may_read = asyncio.Event()
+
+    async def hold(route: Route) -> None:  # a new answer would have the real TTL
+        await may_read.wait()
+        await route.continue_()
+
+    await page.route(re.compile(r"/live/keys?\?"), hold)
+    await move_clock(page, 2.5 * 3600)
+    await expect(ttl).to_have_value(re.compile(r"^1\d{3}$"))
+    await expect(listed).to_have_text(re.compile(r"^\d\d min$"))
+    await expect(page.locator("#key-origin")).to_contain_text("replicas answered 2 h ago")
+    may_read.set()
+    await ttl.fill("1")
+    await page.get_by_role("button", name="Save").click()
+    await expect(page.locator("#key-note")).to_have_text("This key has expired.")
+    await expect(page.locator("#editor")).to_be_hidden()
+
+
+async def test_new_stores_and_keys_appear_and_a_long_list_offers_to_read_again(tab: Page, tmp_path: Path) -> None:
+    config = plan.on_free_ports(configuration.local(1, tmp_path / "cluster"))
+    rows, note = tab.locator("#keys tbody button"), tab.locator("#keys-note")
+    with daemon.cluster(config, with_gateway=True):
+        async with kvclient.connect(config.nodes[0].address, timeout=30) as kv:
+            await tab.goto(config.gateway.url)
+            await expect(note).to_contain_text("no keys")
+            await expect(tab.locator("#usage")).to_be_visible()
+            await kv.put_many({f"k{number:02}": number for number in range(30)})
+            await kv.store("later").put("k", 1)
+            await expect(tab.locator("#store")).to_contain_text("later")
+            await expect(tab.locator("#usage tr", has_text="default").locator("td").nth(1)).to_have_text("30")
+            await expect(rows).to_have_count(20)
+            await kv.put("a", 1)
+            await expect(note).to_have_text("Page 1. The number of keys has changed.")
+            await tab.get_by_role("button", name="Refresh").click()
+            await expect(rows.first).to_have_text("a")
+            await expect(note).to_have_text("Page 1.")
+
+
+# -- moving about
+
+
+async def test_a_page_of_the_list_begins_at_its_top_and_survives_back_and_reload(
+    page: Page, playground: RealCluster
+) -> None:
+    rows = page.locator("#keys tbody button")
+    await put(playground, {f"paged/{number:02}": number for number in range(40)} | {"paged/last/k": 1})
+    await search(page, "paged/")
+    await expect(rows.last).to_have_text("19")
+    await rows.last.scroll_into_view_if_needed()
+    await expect(rows.first).not_to_be_in_viewport()
+    await page.get_by_role("button", name="Next").click()
+    await expect(rows.first).to_have_text("20")
+    await expect(rows.first).to_be_in_viewport()
+    await page.get_by_role("button", name="Next").click()
+    await expect(rows).to_have_text(["last/"])
+    await rows.click()
+    await expect(rows).to_have_text(["k"])
+    for move in (page.go_back, page.reload):
+        await move()
+        await expect(rows).to_have_text(["last/"])
+        await expect(page.locator("#keys-note")).to_contain_text("Page 3")
+    await page.get_by_role("button", name="Previous").click()
+    await expect(rows.first).to_have_text("20")
+
+
+async def test_an_edit_is_discarded_only_after_a_question(page: Page, playground: RealCluster) -> None:
+    value, rows = page.locator("#value"), page.locator("#keys tbody button")
+    questions, answers = list[str](), [False, False, False, True]
+
+    async def answer(dialog: Dialog) -> None:
+        questions.append(dialog.message)
+        await (dialog.accept() if answers.pop(0) else dialog.dismiss())
+
+    page.on("dialog", answer)
+    await put(playground, {"edited/a": {"n": 1}, "edited/b": 2})
+    await search(page, "edited/")
+    await expect(rows).to_have_text(["a", "b"])
+    await rows.last.click()
+    await rows.first.click()
+    await expect(value).to_have_value('{\n  "n": 1\n}')
+    await value.fill("3")
+    await rows.last.click()
+    await page.get_by_role("button", name="New key").click()
+    async with page.expect_event("dialog"):
+        await page.evaluate("history.back()")
+    await expect(page).to_have_url(re.compile("key=edited%2Fa$"))
+    await expect(value).to_have_value("3")
+    await rows.last.click()
+    await expect(value).to_have_value("2")
+    assert questions == ["Discard your unsaved changes to edited/a?"] * 4
+
+
+async def test_text_keeps_its_crlf_and_binary_data_is_abridged(page: Page, playground: RealCluster) -> None:
+    value = page.locator("#value")
+    await put(playground, {"lines": b"a\r\nb\r\n", "binary": bytes(range(256))})
+    await search(page, "lines", "Open")
+    await expect(value).to_have_value("a\nb\n")
+    await value.fill("a\nb\nc")
+    await page.get_by_role("button", name="Save").click()
+    await expect(page.locator("#key-note")).to_have_text("Saved.")
+    async with kvclient.connect(playground.addresses, consistency="strong") as kv:
+        assert (await kv.get("app||lines")).raw == b"a\r\nb\r\nc"
+
+    await search(page, "binary", "Open")
+    await expect(value).to_have_value(f"{bytes(range(64)).hex(' ')} … and 192 more")
+    await expect(page.locator("#copies table")).to_contain_text("256 bytes")
+    assert (await page.locator("#replicas-card").bounding_box())["height"] < 550
+
+
+async def test_the_focus_and_the_view_move_to_a_folder_and_to_a_value(page: Page, playground: RealCluster) -> None:
+    rows = page.locator("#keys tbody button")
+    await put(playground, {"focus/a": 1, "focus/b/c": 2})
+    await page.set_viewport_size(PHONE)
+    await search(page, "focus/")
+    await expect(rows).to_have_text(["a", "b/"])
+    await rows.last.press("Enter")
+    await expect(rows).to_have_text(["c"])
+    await expect(rows).to_be_focused()
+    await rows.click()
+    await expect(page.locator("#value")).to_have_value("2")
+    await expect(page.locator("#value")).to_be_in_viewport(ratio=1)
+    await expect(page.locator("#open-key")).to_be_focused()
+    await page.locator("#path a", has_text="focus/").press("Enter")
+    await expect(rows).to_have_text(["a", "b/"])
+    await expect(rows.first).to_be_focused()
