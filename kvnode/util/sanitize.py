@@ -21,4 +21,4 @@ def sanitize(text: str) -> str:
 
 def sanitize_line(text: str) -> str:
     """Escape control characters, bidirectional characters and line feeds, so that `text` prints as one line."""
-    return sanitize(text).replace("\n", "\\n")
+    return text if text.isprintable() else sanitize(text).replace("\n", "\\n")

@@ -15,6 +15,7 @@ import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from itertools import repeat
 from typing import IO, Any
 
 import click
@@ -219,19 +220,16 @@ def table(headers: Sequence[str], rows: Rows, *, may_transpose: bool = False) ->
 
 def plain_table(headers: Sequence[str], rows: Rows) -> str:
     """Format a table as aligned columns, two spaces apart. Numeric columns are right-aligned."""
-    headers = [sanitize_line(header) for header in headers]
-    cells = [[sanitize_line(str(cell)) for cell in row] for row in rows]
-    widths = [max(len(row[i]) for row in (headers, *cells)) for i in range(len(headers))]
-    right = [_is_numeric(cells, i) for i in range(len(headers))]
-    lines = []
-    for row in (headers, *cells):
-        padded = (c.rjust(w) if r else c.ljust(w) for c, w, r in zip(row, widths, right, strict=True))
-        lines.append("  ".join(padded).rstrip())
-    return "\n".join(lines)
+    padded = []
+    for header, *values in zip(headers, *rows, strict=True):
+        cells = [*map(sanitize_line, map(str, (header, *values)))]
+        pad = str.rjust if _is_numeric(cells[1:]) else str.ljust
+        padded.append(map(pad, cells, repeat(max(map(len, cells)))))
+    return "\n".join(map(str.rstrip, map("  ".join, zip(*padded, strict=True))))
 
 
-def _is_numeric(cells: Sequence[Sequence[str]], column: int) -> bool:
-    return bool(cells) and all(_NUMERIC.fullmatch(row[column]) for row in cells)
+def _is_numeric(column: Sequence[str]) -> bool:
+    return bool(column) and all(map(_NUMERIC.fullmatch, column))
 
 
 def _rich_table(headers: Sequence[str], rows: Rows, may_transpose: bool) -> str:
@@ -259,9 +257,8 @@ def rich_table(headers: Sequence[str], rows: Rows) -> Any:
     cells = [[sanitize_line(str(cell)) for cell in row] for row in rows]
     made = Table(box=ROUNDED, header_style="bold")
     for i, header in enumerate(headers):
-        made.add_column(
-            Text(sanitize_line(header)), justify="right" if _is_numeric(cells, i) else "left", overflow="fold"
-        )
+        is_numeric = _is_numeric([row[i] for row in cells])
+        made.add_column(Text(sanitize_line(header)), justify="right" if is_numeric else "left", overflow="fold")
     for row in cells:
         made.add_row(*(Text(cell, style=STYLES.get(cell, "")) for cell in row))
     return made

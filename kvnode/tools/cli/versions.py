@@ -14,7 +14,7 @@ from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, store_option, target_options
 
 _NOT_FOUND = 1
-_TABLE_ROWS_MAX = 1000
+_ROWS_AT_ONCE = 500
 
 
 @command(short_help="List the values of a key in a continuous backup.")
@@ -48,13 +48,15 @@ def versions(key: str, source: Path, cluster: ClusterOptions, as_json: bool) -> 
     is_found = False
     with reader.opened(source) as file, output.step("reading", "changes") as step:
         changes = step.counting(history.changes(file, store, key))
-        while some := list(islice(changes, _TABLE_ROWS_MAX)):
-            is_found = True
+        while some := list(islice(changes, _ROWS_AT_ONCE)):
             if as_json:
-                for change in some:
-                    output.echo(change.as_json(store))
+                output.echo(output.JsonText("\n".join(change.as_json(store) for change in some)))
             else:
-                output.echo(output.table(history.HEADERS, [change.row() for change in some]))
+                # For a long history, drawing the borders of a table would take most of the time.
+                is_long = is_found or len(some) == _ROWS_AT_ONCE
+                table = output.plain_table if is_long else output.table
+                output.echo(output.SafeText(table(history.HEADERS, [change.row() for change in some])))
+            is_found = True
         if not is_found:
             choice.check_stores(file, choice.newest(file), [store])
             output.notice(f"no point of {source} has the key {key!r:.80} in store {store!r}")

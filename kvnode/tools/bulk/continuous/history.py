@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from kvclient import Item
 from kvnode.tools.admin import output
 from kvnode.tools.bulk import jsonl
-from kvnode.tools.bulk.continuous.point import Point, describe_instant
+from kvnode.tools.bulk.continuous.layout import Record
+from kvnode.tools.bulk.continuous.point import Point, describe_time
 from kvnode.tools.bulk.continuous.reader import Reader
 
 HEADERS = ("changed after", "changed by", "written", "value")
@@ -20,7 +20,7 @@ class Change(NamedTuple):
     before: Point | None
     """The last point with the earlier state, or None if no kept point shows when the key changed."""
     first: Point
-    item: Item | None
+    record: Record | None
     """The value, or None if `first` lacks the key."""
     is_followed: bool = True
     """False if `first` lacks the key only because it did not follow the store."""
@@ -28,23 +28,23 @@ class Change(NamedTuple):
     def row(self) -> output.Row:
         """Return the cells of a table with `HEADERS`."""
         after = self.before.describe() if self.before else "-"
-        if (item := self.item) is None:
+        if (record := self.record) is None:
             return after, self.first.describe(), "-", "(missing)" if self.is_followed else "(not followed)"
-        value = " | ".join(map(jsonl.dump_value, item.apart()))
-        if item.expires_at:
-            value += f" (expires {describe_instant(item.expires_at)})"
-        return after, self.first.describe(), describe_instant(item.created_at) if item.created_at else "-", value
+        value = " | ".join(map(jsonl.dump_value, record.item().apart()))
+        if record.expires_ms:
+            value += f" (expires {describe_time(record.expires_ms)})"
+        return after, self.first.describe(), describe_time(record.created_ms) if record.created_ms else "-", value
 
     def as_json(self, store: str) -> str:
         """Return one line of JSON. Its field "item" is a line of an export, or null."""
-        item = self.item
+        record = self.record
         fields = {
             "changed_after": self.before and self.before.describe(),
             "changed_by": self.first.describe(),
-            "written_at": item and item.created_at and describe_instant(item.created_at),
+            "written_at": describe_time(record.created_ms) if record and record.created_ms else None,
             "followed": self.is_followed,
         }
-        exported = "null" if item is None else jsonl.dump_all(store, [item])[0].decode()
+        exported = "null" if record is None else jsonl.dump_all(store, [record.item()])[0].decode()
         return output.JsonText(f'{output.as_json(fields)[:-1]},"item":{exported}}}')
 
 
@@ -55,7 +55,7 @@ def changes(file: Reader, store: str, key: str) -> Iterator[Change]:
         if end is not None and end.first.number != version.first.number:
             yield end
         before = version.before
-        yield Change(before if before and before.scope.follows(store) else None, version.first, version.item)
+        yield Change(before if before and before.scope.follows(store) else None, version.first, version.record)
         after = version.after
         end = after and Change(version.last, after, None, after.scope.follows(store))
     if end is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable, Iterator
 from datetime import datetime
+from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,6 +16,7 @@ from kvnode.tools.bulk.continuous.layout import EPOCH, MS, Damaged, hash_of
 
 GAP_MS_MIN = 60_000
 GAP_INTERVALS = 3
+_MINUTE_MS = 60_000
 
 
 class Scope(msgspec.Struct, frozen=True):
@@ -57,12 +59,19 @@ class Point(NamedTuple):
 
     def describe(self) -> str:
         """Return the instant as text that `--at` accepts."""
-        return describe_instant(self.instant)
+        return describe_time(self.time_ms)
 
 
-def describe_instant(instant: datetime) -> str:
-    """Return a time in UTC as text that `--at` accepts."""
-    return instant.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+def describe_time(time_ms: int) -> str:
+    """Return a time in Unix milliseconds as text in UTC that `--at` accepts, such as 2030-12-31T14:04:58.120Z."""
+    minute, within_ms = divmod(time_ms, _MINUTE_MS)
+    digits = str(100_000 + within_ms)  # the leading 1 keeps the zeros
+    return f"{_describe_minute(minute)}:{digits[1:3]}.{digits[3:]}Z"
+
+
+@lru_cache(maxsize=8)  # a key's history has three times in each row, and `isoformat` is slow
+def _describe_minute(minute: int) -> str:
+    return (EPOCH + MS * _MINUTE_MS * minute).isoformat(timespec="minutes").removesuffix("+00:00")
 
 
 def gaps(points: Iterable[Point]) -> list[tuple[Point, Point]]:
@@ -89,23 +98,25 @@ def insert(db: sqlite3.Connection, point: Point) -> None:
     if scope != latest:
         scope_id += 1
         db.execute("INSERT INTO scopes VALUES (?, ?)", (scope_id, scope))
-    numbers = point[:-1]
-    checksum = _checksum(numbers, hash_of(scope))
-    db.execute("INSERT INTO points VALUES (?, ?, ?, ?, ?, ?, ?, ?)", (*numbers, scope_id, checksum))
+    checksum = _checksum(point, hash_of(scope))
+    db.execute("INSERT INTO points VALUES (?, ?, ?, ?, ?, ?, ?, ?)", (*point[:-1], scope_id, checksum))
 
 
 def select(db: sqlite3.Connection, path: Path, clause: str, *arguments: int) -> Iterator[Point]:
     """Yield the points that the SQL `clause` selects. Raises Damaged, and the errors that `layout.reading` handles."""
     scopes: dict[int, tuple[Scope, int]] = {}
-    for *numbers, scope_id, checksum in db.execute(f"SELECT * FROM points {clause}", arguments):
+    rows = db.execute(f"SELECT * FROM points {clause}", arguments)
+    for number, time_ms, interval_ms, covered_ms, keys, digest, scope_id, checksum in rows:
         if scope_id not in scopes:
             (json,) = db.execute("SELECT CAST(json AS BLOB) FROM scopes WHERE id = ?", (scope_id,)).fetchone() or (b"",)
             scopes[scope_id] = msgspec.json.decode(json or b"", type=Scope), hash_of(json)
         scope, scope_hash = scopes[scope_id]
-        if checksum != _checksum(numbers, scope_hash):
-            raise Damaged(path, f"point {numbers[0]} fails its checksum")
-        yield Point._make([*numbers, scope])
+        point = Point(number, time_ms, interval_ms, covered_ms, keys, digest, scope)
+        if checksum != _checksum(point, scope_hash):
+            raise Damaged(path, f"point {number} fails its checksum")
+        yield point
 
 
-def _checksum(numbers: Iterable[object], scope_hash: int) -> int:
-    return hash_of(" ".join(map(str, (*numbers, scope_hash))).encode())
+def _checksum(point: Point, scope_hash: int) -> int:
+    number, time_ms, interval_ms, covered_ms, keys, digest, _ = point
+    return hash_of(f"{number} {time_ms} {interval_ms} {covered_ms} {keys} {digest} {scope_hash}".encode())

@@ -25,17 +25,18 @@ from kvnode.tools.bulk.backup import archive
 from kvnode.tools.bulk.backup.archive import Summary, Tally
 from kvnode.tools.bulk.backup.snapshot_merge import Items
 from kvnode.tools.bulk.continuous import layout, point
-from kvnode.tools.bulk.continuous.layout import Damaged
+from kvnode.tools.bulk.continuous.layout import Damaged, Record
 from kvnode.tools.bulk.continuous.point import Point
 
 _PAGE_BYTES = 256 << 10
+_VERSIONS_AT_ONCE = 200
+"""How many values of a key share one query for their points. Each needs up to 4 of an old SQLite's 999 parameters."""
 
 
 class KeyVersion(NamedTuple):
     """One value of a key, and the points between which it appeared and disappeared."""
 
-    item: Item
-    """The value, with its creation and expiry times. It has no version."""
+    record: Record
     before: Point | None
     """The last point before the value appeared, or None if the file's oldest point has the value."""
     first: Point
@@ -173,19 +174,31 @@ class Reader:
         if oldest is None or newest is None:
             return
         query = """
-            SELECT first, ended, hash, slot FROM past INDEXED BY past_by_name WHERE name = :name AND ended > :oldest
-            UNION ALL SELECT first, :end, hash, slot FROM live WHERE name = :name ORDER BY 2
+            SELECT first, ended, hash, record FROM past INDEXED BY past_by_name LEFT JOIN slots ON id = slot
+            WHERE name = :name AND ended > :oldest UNION ALL
+            SELECT first, :end, hash, record FROM live LEFT JOIN slots ON id = slot WHERE name = :name ORDER BY 2
         """
         arguments = {"name": layout.name_of(store, key), "oldest": oldest.number, "end": newest.number + 1}
         with layout.reading(self.path):
-            for first, ended, expected, slot_id in self.db.execute(query, arguments):
-                (slot,) = self.db.execute("SELECT record FROM slots WHERE id = ?", (slot_id,)).fetchone() or (None,)
-                item = layout.decode(self._checked(slot, expected)).item()
-                is_in_order = isinstance(first, int) and isinstance(ended, int) and first < ended
-                since = self.numbered(max(first, oldest.number)) if is_in_order else None
-                if since is None or (last := self.numbered(ended - 1)) is None:
-                    raise Damaged(self.path, "a value belongs to a point that is missing")
-                yield KeyVersion(item, self.numbered(first - 1), since, last, self.numbered(ended))
+            found = self.db.execute(query, arguments)
+            while rows := found.fetchmany(_VERSIONS_AT_ONCE):
+                numbered = self._around([row[:2] for row in rows]).get
+                for first, ended, expected, slot in rows:
+                    record = layout.decode(self._checked(slot, expected))
+                    since = numbered(first) if first > oldest.number else oldest
+                    if since is None or (last := numbered(ended - 1)) is None:
+                        raise Damaged(self.path, "a value belongs to a point that is missing")
+                    yield KeyVersion(record, numbered(first - 1), since, last, numbered(ended))
+
+    def _around(self, ranges: list[tuple[object, object]]) -> dict[int, Point]:
+        """Return the kept points on both sides of both ends of each record's range of points, by their numbers."""
+        numbers: set[int] = set()
+        for first, ended in ranges:
+            if not (isinstance(first, int) and isinstance(ended, int) and 0 < first < ended):
+                raise Damaged(self.path, "a value belongs to a point that is missing")
+            numbers.update((first - 1, first, ended - 1, ended))
+        clause = f"WHERE number IN ({','.join('?' * len(numbers))})"
+        return {each.number: each for each in point.select(self.db, self.path, clause, *numbers)}
 
     def last_value(self, store: str, key: str) -> Item | None:
         """Return the newest undamaged value that the file has for a key, even if the key was deleted since."""

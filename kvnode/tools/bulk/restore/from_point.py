@@ -23,8 +23,7 @@ from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk.backup.archive import Summary, Tally
 from kvnode.tools.bulk.continuous import choice, reader
 from kvnode.tools.bulk.continuous.choice import At
-from kvnode.tools.bulk.continuous.layout import EPOCH, MS
-from kvnode.tools.bulk.continuous.point import Point, describe_instant
+from kvnode.tools.bulk.continuous.point import Point, describe_time
 from kvnode.tools.bulk.continuous.reader import Reader
 from kvnode.tools.bulk.importing import checkpoint, importer
 from kvnode.tools.bulk.importing.importer import ImportJob
@@ -94,7 +93,7 @@ def _pinned(source: Reader, at: At | None, pin: Pin) -> Point:
     point = source.at_or_before(pin.time_ms)
     if point is None or point.time_ms != pin.time_ms:
         remedy = "save a new preview" if pin.is_preview else "remove that file to start over"
-        instant = describe_instant(EPOCH + MS * pin.time_ms)
+        instant = describe_time(pin.time_ms)
         raise InvalidRequest(f"{pin.origin} is for the point at {instant}, which {source.path} does not have; {remedy}")
     if not pin.is_preview:
         output.notice(f"keeping the point of the interrupted restore that {pin.origin} records")

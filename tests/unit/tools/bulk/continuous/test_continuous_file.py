@@ -91,7 +91,8 @@ def test_a_point_has_only_the_stores_that_it_follows(path):
 
 def test_versions_name_the_points_between_which_a_key_changed(path):
     with reader.opened(path) as file:
-        found = [(each.item.value, *(at and at.number for at in each[1:])) for each in file.versions("default", "a")]
+        versions = file.versions("default", "a")
+        found = [(each.record.item().value, *(at and at.number for at in each[1:])) for each in versions]
     assert found == [(1, None, 1, 1, 2), (2, 1, 2, 2, 3), (2, 3, 4, 4, None)]
 
 

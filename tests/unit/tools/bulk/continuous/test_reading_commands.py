@@ -17,7 +17,7 @@ from kvnode.config import local
 from kvnode.tools.bulk.backup import archive
 from kvnode.tools.bulk.continuous import choice, reader, writer
 from kvnode.tools.bulk.continuous.layout import EPOCH, MS
-from kvnode.tools.bulk.continuous.point import Scope, describe_instant
+from kvnode.tools.bulk.continuous.point import Scope, describe_time
 from kvnode.tools.bulk.restore import differences, restore_directories
 from kvnode.tools.cli import bulk
 from kvnode.tools.cli.versions import versions
@@ -28,7 +28,7 @@ COMMANDS = {"backup": bulk.backup, "restore": bulk.restore, "versions": versions
 
 
 def text(time_ms: int) -> str:
-    return describe_instant(EPOCH + MS * time_ms)
+    return (EPOCH + MS * time_ms).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 FIRST, SECOND, THIRD, LAST = map(text, TIMES_MS)
@@ -128,12 +128,46 @@ def test_versions_lists_each_change_with_the_points_around_it(path: Path) -> Non
     assert run("versions", "bob", "--store", "users", "--from", path).exit_code == 1
 
 
+@pytest.mark.slow
+def test_a_long_history_takes_few_queries_and_has_every_change(tmp_path: Path) -> None:
+    # The key is missing at every seventh point, and the history is longer than one query and one table.
+    states = [{"stock": number} if number % 7 else {} for number in range(1, 521)]
+    with writer.opened(tmp_path / "shop.db") as file:
+        file.reader.db.execute("PRAGMA synchronous = OFF")
+        times = [text(add_point(file, values).time_ms) for values in states]
+    lines = run("versions", "stock", "--from", file.path).stdout.splitlines()
+    rows = [(after, by, value) for after, by, *_, value in map(str.split, lines) if after != "changed"]
+    values = [str(each.get("stock", "(missing)")) for each in states]
+    assert rows == list(zip(["-", *times[:-1]], times, values, strict=True))
+    with reader.opened(file.path) as opened:
+        queries: list[str] = []
+        opened.db.set_trace_callback(queries.append)
+        assert len(list(opened.versions("default", "stock"))) == sum(map(bool, states))
+    assert len(queries) < 20
+
+
+@pytest.mark.parametrize(
+    "damage", ["DELETE FROM slots", "DELETE FROM points WHERE number = 2", "UPDATE past SET first = 'x'"]
+)
+def test_versions_refuses_a_damaged_history(path: Path, damage: str) -> None:
+    with closing(sqlite3.connect(path)) as db, db:
+        db.execute(damage)
+    with pytest.raises(InvalidRequest, match="is damaged"):
+        run("versions", "order", "--from", path)
+
+
+@pytest.mark.parametrize("after_ms", [0, 7, 50, 9_999, 59_999, 60_000, 86_400_000 - 1])
+def test_a_time_is_described_in_iso_format(after_ms: int) -> None:
+    midnight_ms = 22_000 * 86_400_000
+    assert describe_time(midnight_ms + after_ms) == text(midnight_ms + after_ms)
+
+
 def test_a_backup_from_a_point_is_an_ordinary_backup_of_that_moment(path: Path, tmp_path: Path) -> None:
     assert run("backup", tmp_path / "before.gz", "--from", path, "--at", text(TIMES_MS[1] + 5)).exit_code == 0
     with archive.verified(str(tmp_path / "before.gz"), rereads=True) as (file, summary):
         lines = list(map(json.loads, archive.decompressed(file)))[1:-1]
     assert {line["key"]: line["value"] for line in lines} == {"order": "paid", "stock": 9}
-    assert describe_instant(summary.snapshot_at) == SECOND
+    assert summary.snapshot_at == EPOCH + MS * TIMES_MS[1]
 
 
 def test_the_backup_of_a_point_stays_the_same_while_later_points_are_added(tmp_path: Path) -> None:
