@@ -1,4 +1,4 @@
-"""Mutants that let two clients believe that they hold the same lock, or that break the lock's queue (R81)."""
+"""Mutants that let two clients believe that they hold the same lock, or that break its queue (R81) or reads."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 from kvclient import runtime
 from kvclient.ops.locks.holder import Holder
 from kvclient.ops.locks.lock_queue import LockQueue, Waiter
+from kvclient.state.locks import Locks
 from kvnode.server.coordinator import validation
 from scripts.harness.simulator.patching import Patcher
 
@@ -56,3 +57,8 @@ def dead_waiters_expire_in_turn(patch: Patcher) -> None:
             await asyncio.sleep(until_s - queue._context.loop.time())
 
     patch.setattr(LockQueue, "_wait_until_gone", mutated)
+
+
+def holder_reads_one_replica(patch: Patcher) -> None:
+    """A lock's holder reads at the default level, so it can miss what the previous holder has written (R261)."""
+    patch.setattr(Locks, "is_held_by_caller", lambda locks: False)
