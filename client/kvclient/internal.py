@@ -26,7 +26,9 @@ from kvclient.health import (
 from kvclient.item import item_content, item_expires_ms, item_from_body
 from kvclient.net.addressing.addresses import Address, parse_seeds
 from kvclient.net.addressing.program import program_named
+from kvclient.net.addressing.resolver import UnknownHost
 from kvclient.net.addressing.store_names import closest
+from kvclient.net.addressing.tls import TlsError
 from kvclient.net.addressing.url import Url, from_environment, is_url, parse_url
 from kvclient.net.connections.replies import EXPIRED, UNSENT, ClientRequest, Reply
 from kvclient.net.connections.welcome import hello, why_unusable
@@ -49,6 +51,8 @@ from kvclient.units import ambiguity, parse_seconds
 __all__ = [  # noqa: RUF022
     # Find a cluster as `connect` does.
     "Address", "CONNECT_TIMEOUT_S", "Url", "from_environment", "is_url", "parse_seconds", "parse_seeds", "parse_url",
+    # Tell why a connection has failed.
+    "TlsError", "UnknownHost",
     # Validate input by the client's rules, and suggest a name for a misspelled one.
     "MAX_AGE_S_MAX", "OPERATIONS_MAX", "Operation", "ambiguity", "closest", "key_bytes", "seconds", "store_prefix",
     "parse_ttl_ms",

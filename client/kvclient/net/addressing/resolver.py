@@ -27,7 +27,11 @@ A slow result may arrive between two attempts, and must last until the second. A
 
 
 class ResolveError(OSError):
-    """A lookup failed or timed out. The message continues a sentence that names the host."""
+    """A lookup failed or timed out. The message is worded to follow the name of the host."""
+
+
+class UnknownHost(ResolveError):
+    """The name is malformed, or the name servers have replied that it has no address."""
 
 
 class _Lookup:
@@ -57,7 +61,8 @@ class _Lookup:
             raise ResolveError(f"did not resolve within {timeout_s:g} seconds: check the name servers")
         if isinstance(outcome, Exception):
             reason = getattr(outcome, "strerror", None) or outcome
-            raise ResolveError(f"does not resolve ({reason}): check its name") from outcome
+            kind = UnknownHost if _is_unknown(outcome) else ResolveError
+            raise kind(f"does not resolve ({reason}): check its name") from outcome
         return outcome
 
     def _run(self) -> None:
@@ -98,6 +103,12 @@ async def resolve(host: str, timeout_s: float) -> list[str]:
     if (lookup := _lookups.setdefault(new.key, new)) is new:
         lookup.start()
     return await lookup.wait(timeout_s)
+
+
+def _is_unknown(error: Exception) -> bool:
+    if isinstance(error, socket.gaierror):
+        return error.errno in (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
+    return isinstance(error, ValueError)
 
 
 def _ip_address(socket_address: tuple[Any, ...]) -> str:

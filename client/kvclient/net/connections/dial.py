@@ -11,6 +11,7 @@ from kvclient.net.addressing.addresses import Address
 from kvclient.net.addressing.credentials import Credentials
 from kvclient.net.addressing.happy_eyeballs import race
 from kvclient.net.addressing.resolver import ResolveError, resolve
+from kvclient.net.addressing.tls import TlsError
 from kvclient.net.connections.connection import NodeConnection
 from kvclient.wire import codes
 
@@ -21,7 +22,9 @@ async def dial(
     """Connect, perform the handshake, and return the connection; `link.welcomed` holds the node's WELCOME fields.
 
     The name lookup and the connection may each take `timeout_s`. Raises NotConnected with the reason. Its `retryable`
-    is True if the failure may be temporary. Its cause is AccessDenied if the node has rejected the credentials.
+    is True if the failure may be temporary. Its cause is AccessDenied if the node has rejected the credentials,
+    TlsError if either side has rejected the other's TLS, and UnknownHost if the name does not exist. That last failure
+    is retryable, because a container's name exists only while the container runs.
     """
     try:
         hosts = await resolve(address.host, timeout_s)
@@ -60,10 +63,11 @@ async def handshake(
             succeeded = True
             return link
         unusable = NotConnected(f"{address} is not a usable node: {link.lost.result()}")
-        unusable.retryable = not link.is_refused
+        tls_error = link.error if isinstance(link.error, TlsError) else None
+        unusable.retryable = not (link.is_refused or tls_error)
         if link.goodbye_code == codes.DENIED:
             raise unusable from AccessDenied(str(unusable))
-        raise unusable
+        raise unusable from tls_error
     except ConfigError as error:  # a certificate file may be in the middle of being replaced
         raise NotConnected(str(error)) from error
     except TimeoutError as error:

@@ -37,6 +37,8 @@ class FramedProtocol(asyncio.Protocol):
         """True from the end of the handshake until the connection closes."""
         self.is_refused = False
         """True after a protocol or authentication failure, which reconnecting would not fix."""
+        self.error: Exception | None = None
+        """The error of the socket or of its TLS layer, if one has ended the connection."""
         self.lost: asyncio.Future[str] = self.loop.create_future()
         """A future that resolves when the connection has closed. Its result is a text that gives the reason."""
         self._transport: asyncio.Transport | None = None
@@ -117,6 +119,7 @@ class FramedProtocol(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Record why the connection ended."""
+        self.error = exc
         self._reason = self._reason or (f"the connection broke: {exc}" if exc else "it closed the connection")
         self._end()
 

@@ -2,7 +2,8 @@
 
 A failed attempt writes nothing. The follower says why and tries again, for as long as it runs, if the nodes are down,
 the ring is changing or the disk is full. It stops only for what an operator must correct: another cluster, a damaged
-file, wrong credentials or a missing permission.
+file, wrong credentials or a missing permission. Until it has first connected, it also stops for a wrong CA or address.
+Later, those same failures may be part of an outage, as when a stopped container's name vanishes.
 
 The file is written on the event loop. A commit therefore never overlaps a snapshot's pause, which it would prolong.
 """
@@ -19,7 +20,7 @@ from typing import NamedTuple, NoReturn
 import msgspec
 
 from kvclient import AccessDenied, ConfigError, Kv, NotConnected
-from kvclient.internal import Partitions
+from kvclient.internal import Partitions, TlsError, UnknownHost
 from kvnode.tools.admin import output
 from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.bulk.backup import snapshot
@@ -108,18 +109,18 @@ class Follower:
             self._file.path, output.duration(self._every_s), output.duration(self._options.keep_s),
         )  # fmt: skip
         members: list[str] = []  # the user's addresses may all have left the ring
+        has_connected = False
         while True:
             try:
                 async with connect(members) as kv:
+                    has_connected = True
                     with closing(self._source):
                         await self._follow(kv)
                     members = list(map(str, Partitions(kv).table.addresses))
             except NotConnected as error:
-                if isinstance(error.__cause__, AccessDenied):
-                    raise ConfigError(
-                        f"the cluster does not admit the follower ({error.__cause__}); correct its credentials, such as"
-                        " KVNODE_TOKEN_FILE, and start it again"
-                    ) from error
+                _raise_if_denied(error)
+                if not has_connected:
+                    _raise_if_misconfigured(error)
                 self._note_failure(error)
                 await asyncio.sleep(self._schedule.retry_s)
 
@@ -219,6 +220,24 @@ class Follower:
         newest = self._file.newest
         since = f"since {newest.describe()}" if newest else "yet"
         self._outage.say(f"no point {since}; waiting, and trying again ({error})")
+
+
+def _raise_if_denied(error: NotConnected) -> None:
+    if isinstance(error.__cause__, AccessDenied):
+        raise ConfigError(
+            f"the cluster does not admit the follower ({error.__cause__}); correct its credentials, such as"
+            " KVNODE_TOKEN_FILE, and start it again"
+        ) from error
+
+
+def _raise_if_misconfigured(error: NotConnected) -> None:
+    if isinstance(error.__cause__, TlsError):
+        wrong = "its CA and its certificate, such as KVNODE_CA"
+    elif isinstance(error.__cause__, UnknownHost) or not error.retryable:
+        wrong = "the addresses"
+    else:
+        return
+    raise ConfigError(f"the follower cannot connect ({error}); correct {wrong}, and start it again") from error
 
 
 def _round_trip_s(kv: Kv) -> float:

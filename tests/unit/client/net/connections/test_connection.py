@@ -6,6 +6,7 @@ import asyncio
 import gc
 import logging
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from support.scripted_cluster import with_w_1
@@ -62,8 +63,53 @@ def framed(message: Any) -> bytes:
 )
 async def test_a_server_that_is_not_a_node_raises_not_connected_with_the_reason(greeting: bytes, reason: str) -> None:
     server = await fake_server(greeting)
-    with pytest.raises(kvclient.NotConnected, match=f"127.0.0.1:{get_port(server)} is not a usable node: .*{reason}"):
+    with pytest.raises(
+        kvclient.NotConnected, match=f"127.0.0.1:{get_port(server)} is not a usable node: .*{reason}"
+    ) as caught:
         await kvclient.connect(f"127.0.0.1:{get_port(server)}")
+    server.close()
+    assert not caught.value.retryable
+
+
+@pytest.mark.parametrize(
+    ("refusals", "is_retryable"),
+    [
+        ([codes.DENIED, codes.WRONG_CLUSTER], False),
+        ([codes.DENIED, codes.NOT_CONNECTED], True),
+        ([codes.OVERLOADED], True),
+    ],
+)
+async def test_a_failed_connect_is_retryable_if_any_address_may_yet_admit_the_client(
+    refusals: list[str], is_retryable: bool
+) -> None:
+    servers = [await fake_server(framed(m.Goodbye(code, "no"))) for code in refusals]
+    with pytest.raises(kvclient.NotConnected) as caught:
+        await kvclient.connect([f"127.0.0.1:{get_port(server)}" for server in servers]).once()
+    for server in servers:
+        server.close()
+    assert caught.value.retryable == is_retryable
+
+
+async def test_a_refusal_of_a_lazy_client_does_not_turn_into_an_outage() -> None:
+    server = await fake_server(framed(m.Goodbye(codes.DENIED, "no user has this token")))
+    async with kvclient.connect(f"127.0.0.1:{get_port(server)}", lazy=True, fail_fast_after=60) as kv:
+        with pytest.raises(kvclient.NotConnected):
+            await kv.get("k")
+        loop = asyncio.get_running_loop()
+        with (
+            patch.object(loop, "time", lambda now=loop.time: now() + 61),
+            pytest.raises(kvclient.NotConnected) as caught,
+        ):
+            await kv.get("k")
+    server.close()
+    assert not caught.value.retryable
+
+
+async def test_a_watch_does_not_wait_for_a_cluster_that_denies_its_first_connection() -> None:
+    server = await fake_server(framed(m.Goodbye(codes.DENIED, "no user has this token")))
+    async with asyncio.timeout(10), kvclient.connect(f"127.0.0.1:{get_port(server)}", lazy=True) as kv:
+        with pytest.raises(kvclient.NotConnected, match="no user has this token"):
+            await anext(kv.watch("k", wait_for_cluster=True))
     server.close()
 
 
