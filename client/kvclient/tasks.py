@@ -110,7 +110,7 @@ def bare_context() -> Context:
     """Return a context without the program's variables, for a task or callback that can outlast the current call.
 
     A web framework has its request in a context variable, and the request may refer to a lock, as Flask's `g` does.
-    A copy of that context would keep the lock from being dropped, so it would be renewed for ever (R228).
+    A copy of that context would keep the lock from being dropped, so it would be renewed forever (R228).
     """
     context = Context()
     for variable in _carried:

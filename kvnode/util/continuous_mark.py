@@ -27,7 +27,7 @@ def is_continuous_backup(path: Path) -> bool:
             return False
         with path.open("rb") as file:
             head = file.read(_MARK_OFFSET + len(_MARK))
-    except PermissionError:  # another user's file, which whoever may write the directory could still replace
+    except PermissionError:  # another user's file, which write access to the directory could still replace
         return os.path.exists(lock_path(path))
     except OSError:
         return False

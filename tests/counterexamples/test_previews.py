@@ -181,8 +181,8 @@ async def test_a_window_proposes_keys_and_exactly_the_remaining_lines_are_restor
     assert ("n1 could not be read" in capsys.readouterr().err) == has_dead_node
     lines = await shop.preview(Window(written[1], written[4]))
     assert [shop.report.counts[name] for name in ("equal", "different", "outside", "undated")] == [5, 3, 3, 1]
-    paid = json.loads(lines.pop(KEYS[2]))
-    assert (paid["backup"]["value"], paid["live"]["value"]) == (450, "paid")
+    good = json.loads(lines.pop(KEYS[2]))
+    assert (good["backup"]["value"], good["live"]["value"]) == (450, "paid")
     assert (await shop.restore(json.dumps(json.loads(line)) for line in lines.values())).counts == {"replaced": 2}
     assert (await shop.restore(lines.values())).counts == {"equal": 2}
     assert await shop.values() == ["early", 450, "paid", 450, 450, "late", *[450] * 5, None]

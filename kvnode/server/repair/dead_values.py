@@ -50,7 +50,7 @@ _ROUNDS_BYTES_MAX: Final = 1 << 20
 _PAUSE_S: Final = 0.25
 _TURN_S: Final = 0.5
 """Each replica starts its rounds this much later than the one before, so that they do not preempt each other."""
-_PATIENCE_S: Final = 10.0
+_NO_PROGRESS_S_MAX: Final = 10.0
 """The node gives up if no dead value has gone for this long."""
 _OUTCOMES_WAIT_MS: Final = 120_000
 """How long after its start the node waits for outcomes to expire. That suffices for a timeout of one minute."""
@@ -171,7 +171,7 @@ class DeadValues:
                 return f"it keeps the sum of a deleted counter in case the add is retried; {_AGAIN} in {left_s} s"
             if len(keys) < count or waits_until_ms > self._clock.wall_ms():
                 progress_s = self._clock.monotonic_s()
-            elif self._clock.monotonic_s() - progress_s > _PATIENCE_S:
+            elif self._clock.monotonic_s() - progress_s > _NO_PROGRESS_S_MAX:
                 return (
                     f"at least {count:,} of its keys wait for a majority of their replicas, a transaction or a"
                     f" transfer; {_AGAIN} when `kvnode status` reports no problem"
@@ -203,7 +203,7 @@ class DeadValues:
     def _run_rounds(self, rpc: Rpc, due: list[tuple[bytes, int]], tried: set[bytes]) -> Steps:
         """Run a round on each key, a few at a time. Without a majority each may time out, so the time is limited."""
         ended: Inbox[Result] = Inbox(rpc)
-        until_s = self._clock.monotonic_s() + _PATIENCE_S / 2
+        until_s = self._clock.monotonic_s() + _NO_PROGRESS_S_MAX / 2
         while due and self.is_serving and self._clock.monotonic_s() < until_s:
             running = running_bytes = 0
             while due and running < _ROUNDS_MAX and running_bytes < _ROUNDS_BYTES_MAX:
@@ -235,7 +235,7 @@ class DeadValues:
             after = some[-1][0]
             yield from self._rest(began_s)
             for name in [name for name, holds_write in some if holds_write]:
-                until_s = self._clock.monotonic_s() + _PATIENCE_S
+                until_s = self._clock.monotonic_s() + _NO_PROGRESS_S_MAX
                 while self._holds_write(self._engine.load_meta(name) or b""):
                     if self._clock.monotonic_s() > until_s:
                         return f'it keeps writes with w="any" for a replica that is down; {_AGAIN} when that is back'

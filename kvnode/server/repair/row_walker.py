@@ -214,7 +214,7 @@ class RowWalker:
         """
         self._now_s = now_s
         if now_s >= self._counted_s + _GATHER_S:
-            self._look_for_bulk_delete(now_s)
+            self._detect_bulk_delete(now_s)
         rows_left = _ROWS_PER_TICK
         passed = 0
         while rows_left > 0 and passed < len(self._turns):
@@ -257,7 +257,7 @@ class RowWalker:
         else:  # a single distant delete can spoil the first search of a bulk delete
             self._scattered.add(partition)
 
-    def _look_for_bulk_delete(self, now_s: float) -> None:
+    def _detect_bulk_delete(self, now_s: float) -> None:
         """Resume the postponed searches if the deletes surge, because a bulk delete leaves the longest runs."""
         is_surge = self._deletes >= max(float(ROWS), _BULK_FACTOR * self._usual_deletes)
         if self._scattered and is_surge and now_s >= self._may_hasten_s:

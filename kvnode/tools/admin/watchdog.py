@@ -231,7 +231,7 @@ class Watchdog(ABC):
             os.waitpid(relay, 0)
         if (code := tree.exit_codes[process]) is None:
             return self._stop(command[0], process)
-        self._end_leftovers(command[0])
+        self._end_remaining_processes(command[0])
         return code
 
     @abstractmethod
@@ -245,7 +245,7 @@ class Watchdog(ABC):
         Notices must come after the last signal, because a write to stderr can block.
         """
 
-    def _end_leftovers(self, name: str) -> None:
+    def _end_remaining_processes(self, name: str) -> None:
         """End the processes that have outlived the command."""
         self._wait_until_empty(LINGER_S, self._job.warning_s)
         terminated = self._tree.send(signal.SIGTERM)

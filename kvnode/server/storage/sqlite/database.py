@@ -95,7 +95,7 @@ class SqliteDatabase:
             if not (path / files.DATABASE).exists():
                 files.create(path)
             self._writer = Writer(path, self._sizes.buffer_bytes)
-            files.remove_leftovers(path)
+            files.remove_temporary_files(path)
             self._stamp = files.Stamp.of(path)
             self.sequence = self._writer.sequence
             self._size_bytes = self._writer.size_bytes()
@@ -380,7 +380,7 @@ class SqliteDatabase:
     def _needs_bytes(self, log_bytes: int) -> int:
         # A split block needs a second page even if it gained only one small row.
         split_bytes = min(self._size_bytes, self._sizes.compaction_bytes)
-        growth_bytes = split_bytes + self._owed_bytes()
+        growth_bytes = split_bytes + self._checkpoint_growth_bytes()
         return self._sizes.flush_needs(log_bytes) + self._journal_bytes_max + growth_bytes
 
     def _spare_bytes(self) -> int:
@@ -388,7 +388,7 @@ class SqliteDatabase:
         reserve_bytes = self._sizes.reserve_bytes(self._reserve_bytes_min, self._needs_bytes(0))
         return free_bytes(self._path) - reserve_bytes
 
-    def _owed_bytes(self) -> int:
+    def _checkpoint_growth_bytes(self) -> int:
         """Return by how much the file will grow when the journal is copied to it."""
         return max(0, self._size_bytes - (self._path / files.DATABASE).stat().st_size)
 
@@ -493,7 +493,7 @@ class SqliteDatabase:
         return min(_COPY_SHARE * size_bytes, JOURNAL_BYTES_MAX / 3)
 
     def _lacks_room(self) -> bool:
-        return free_bytes(self._path) < self._owed_bytes() + 2 * self._journal_bytes_max
+        return free_bytes(self._path) < self._checkpoint_growth_bytes() + 2 * self._journal_bytes_max
 
     def _renew_reader(self) -> None:
         reader = self._open_reader()

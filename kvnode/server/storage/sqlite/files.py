@@ -128,7 +128,7 @@ def opened_read_only(folder: Path) -> Iterator[sqlite3.Connection]:
         yield connection
 
 
-def remove_leftovers(folder: Path) -> None:
+def remove_temporary_files(folder: Path) -> None:
     """Remove the temporary files of earlier processes. The caller must hold the lock."""
     for file in (folder / JOURNAL_INDEX, *folder.glob(COPY.format("*")), *folder.glob("*.wal.new")):
         file.unlink(missing_ok=True)

@@ -253,7 +253,7 @@ def _detect_object(start: str, suffix: str) -> str:
         )
     if is_sequence:
         return "jsonl"
-    is_entry = _looks_like_entry(members)
+    is_entry = _has_entry_fields(members)
     if lines <= 1 and (is_entry or suffix in (".jsonl", ".ndjson")):  # JSON Lines with a single line
         return "jsonl"
     if is_entry:  # an indented {"key": "a", "value": 1} could also be the two keys "key" and "value"
@@ -270,7 +270,7 @@ def _detect_object(start: str, suffix: str) -> str:
     return "json-object"
 
 
-def _looks_like_entry(members: dict[str, str]) -> bool:
+def _has_entry_fields(members: dict[str, str]) -> bool:
     """Return whether an object with these `members` looks like a line of an export or a backup, even a faulty one."""
     names = {name.lower() for name in members}
     if not 0 < len(names) <= _FIELDS_MAX:

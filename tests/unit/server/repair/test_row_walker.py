@@ -191,14 +191,14 @@ def test_a_bulk_delete_is_searched_at_once_although_earlier_deletes_were_scatter
 @pytest.mark.patches
 def test_repeated_bursts_of_scattered_deletes_hasten_one_search_in_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(3000, partitions=1).after_first_walk()
-    hastened_s = []
+    resumed_s = []
     hasten = row_walker._Walk.hasten
-    monkeypatch.setattr(row_walker._Walk, "hasten", lambda walk, now_s: hastened_s.append(now_s) or hasten(walk, now_s))
+    monkeypatch.setattr(row_walker._Walk, "hasten", lambda walk, now_s: resumed_s.append(now_s) or hasten(walk, now_s))
     for _ in range(7):
         for key in bench.keys[::10]:
             bench.walker.on_change(key, row(1), TOMBSTONE)
         bench.run(8.0, is_idle=True)
-    assert len(hastened_s) == 1
+    assert len(resumed_s) == 1
 
 
 @pytest.mark.patches
