@@ -6,13 +6,14 @@ The command imports this module only when it runs, so that other commands start 
 from __future__ import annotations
 
 import shutil
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, TYPE_CHECKING, NamedTuple
 
-from kvclient import InvalidRequest, Kv
+from kvclient import InvalidRequest, Kv, KvError
 from kvclient.wire.lock_keys import TOKENS
+from kvnode.tools.admin.error_text import format_error
 from kvnode.tools.admin.output import as_json as to_json
 from kvnode.tools.admin.output import echo, notice
 from kvnode.tools.bulk.backup import archive
@@ -22,8 +23,15 @@ from kvnode.tools.bulk.importing.importer import ImportJob, Report
 from kvnode.tools.bulk.restore import differences
 from kvnode.tools.bulk.restore.preview import Window, preview
 from kvnode.tools.bulk.restore.restore import run_restore
-from kvnode.tools.bulk.restore.restore_part import Part, PartReport, check_part, restore_part, restore_selected
-from kvnode.tools.bulk.restore.sorted_part import sorted_part
+from kvnode.tools.bulk.restore.restore_part import (
+    Part,
+    PartReport,
+    check_part,
+    count_newer_keys,
+    restore_part,
+    restore_selected,
+)
+from kvnode.tools.bulk.restore.sorted_part import SortedPart, sorted_part
 from kvnode.tools.cli.options import ClusterOptions
 from kvnode.util.continuous_mark import is_continuous_backup
 
@@ -89,11 +97,36 @@ def _from_backup(request: Request) -> Report | PartReport:
         if request.is_dry_run:
             return _preview(request, file, summary, part)
         if request.selection is None:
-            return cluster.run(lambda kv: restore_part(kv, cluster.target, job, file, summary, part), is_bulk=True)
+            done = cluster.run(lambda kv: restore_part(kv, cluster.target, job, file, summary, part), is_bulk=True)
+            return _with_newer_keys(cluster, done, sorted_part(file, part.store, part.prefix))
         with sorted_part(file, part.store, part.prefix) as saved:
             with importer.opened(request.selection) as lines:
                 differences.select(request.selection, lines, saved, part.destination)
-            return cluster.run(lambda kv: restore_selected(kv, cluster.target, job, saved, summary, part), is_bulk=True)
+            return _restore_selected(request, saved, summary, part)
+
+
+def _restore_selected(request: Request, saved: SortedPart, summary: Summary, part: Part) -> PartReport:
+    cluster, job, *_ = request
+    done = cluster.run(lambda kv: restore_selected(kv, cluster.target, job, saved, summary, part), is_bulk=True)
+    return _with_newer_keys(cluster, done, nullcontext(saved))
+
+
+def _with_newer_keys(
+    cluster: ClusterOptions, done: PartReport, sorting: AbstractContextManager[SortedPart]
+) -> PartReport:
+    """Return the report of a partial restore, with the number of live keys that the backup lacks.
+
+    The sort runs before the command connects again, because it would keep a client from answering its heartbeats.
+    """
+    if not done.run.is_complete:
+        return done
+    try:
+        with sorting as saved:
+            cluster.run(lambda kv: count_newer_keys(kv, saved, done), is_bulk=True)
+    except KvError as error:  # the restore itself has succeeded
+        notice(f"warning: cannot count the live keys that the backup lacks: {format_error(error)}")
+        return done._replace(has_all_newer=False)
+    return done
 
 
 def _from_point(request: Request) -> Report | PartReport:
@@ -126,23 +159,20 @@ def _from_point(request: Request) -> Report | PartReport:
 def _part_from_point(cluster: ClusterOptions, job: ImportJob, backup: PointBackup, part: Part) -> PartReport:
     from kvnode.tools.bulk.restore import from_point
 
-    with sorted_part(backup.file, part.store, part.prefix) as saved:
+    async def work(kv: Kv) -> PartReport:
+        done = await restore_part(kv, cluster.target, job, backup.file, backup.summary, part)
+        if done.run.is_complete and TOKENS.startswith(part.prefix):
+            await from_point.raise_counters(kv, {part.destination: backup.counters[part.store]})
+        return done
 
-        async def work(kv: Kv) -> PartReport:
-            done = await restore_part(kv, cluster.target, job, backup.file, backup.summary, part)
-            if not done.run.is_complete:
-                return done
-            if TOKENS.startswith(part.prefix):
-                await from_point.raise_counters(kv, {part.destination: backup.counters[part.store]})
-            return await from_point.with_newer_keys(kv, saved, done)
-
-        return cluster.run(work, is_bulk=True)
+    done = cluster.run(work, is_bulk=True)
+    return _with_newer_keys(cluster, done, sorted_part(backup.file, part.store, part.prefix))
 
 
 def _selected_from_point(request: Request, part: Part, selection: str) -> PartReport:
     from kvnode.tools.bulk.restore import from_point
 
-    cluster, job, _, at, *_ = request
+    _, job, _, at, *_ = request
     with ExitStack() as stack:
         with importer.opened(selection) as given:  # it may be a pipe, and is read twice: for its point and its keys
             lines = stack.enter_context(TemporaryFile())
@@ -156,8 +186,7 @@ def _selected_from_point(request: Request, part: Part, selection: str) -> PartRe
         saved = stack.enter_context(sorted_part(backup.file, part.store, part.prefix))
         deletes_under = part.prefix if part.into is None else None
         differences.select(selection, lines, saved, part.destination, deletes_under=deletes_under)
-        summary = backup.summary
-        return cluster.run(lambda kv: restore_selected(kv, cluster.target, job, saved, summary, part), is_bulk=True)
+        return _restore_selected(request, saved, backup.summary, part)
 
 
 def _check_part(backup: PointBackup, part: Part, *, may_be_empty: bool) -> None:

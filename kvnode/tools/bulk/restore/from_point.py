@@ -15,10 +15,10 @@ from pathlib import Path
 from tempfile import TemporaryFile, gettempdir
 from typing import IO, NamedTuple
 
-from kvclient import InvalidRequest, Kv, KvError
+from kvclient import InvalidRequest, Kv
 from kvclient.wire.lock_keys import TOKENS
 from kvnode.core.model.fencing_tokens import counter_after_restore
-from kvnode.tools.admin import error_text, output
+from kvnode.tools.admin import output
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk.backup.archive import Summary, Tally
 from kvnode.tools.bulk.continuous import choice, reader
@@ -28,8 +28,7 @@ from kvnode.tools.bulk.continuous.reader import Reader
 from kvnode.tools.bulk.importing import checkpoint, importer
 from kvnode.tools.bulk.importing.importer import ImportJob
 from kvnode.tools.bulk.restore import restore, restore_part, tokens
-from kvnode.tools.bulk.restore.restore_part import Part, PartReport
-from kvnode.tools.bulk.restore.sorted_part import SortedPart
+from kvnode.tools.bulk.restore.restore_part import Part
 
 
 class Pin(NamedTuple):
@@ -123,18 +122,3 @@ async def raise_counters(kv: Kv, counters: Mapping[str, int]) -> None:
         if issued and store.type == "value" and restore_part.counter_outcome(await store.get(TOKENS), issued) != "kept":
             now_ms = kv.new_operation_id().issued_at_ms
             await store.put(TOKENS, counter_after_restore(issued + tokens.TOKENS_SKIPPED, 0, now_ms), ttl="never")
-
-
-async def with_newer_keys(kv: Kv, saved: SortedPart, done: PartReport) -> PartReport:
-    """Return the report of a partial restore, with the number of live keys that `saved` lacks."""
-    part = done.part
-    done.counts["newer"] = 0
-    try:
-        with output.step("looking for newer keys") as step:
-            async for item in kv.store(part.destination, consistency="strong").scan(part.prefix, complete=True):
-                step.done += 1
-                done.counts["newer"] += not (saved.has(item.key) or restore_part.belongs_to_locks(item))
-    except KvError as error:  # the restore itself has succeeded
-        output.notice(f"warning: cannot count the keys that the point lacks: {error_text.format_error(error)}")
-        return done._replace(has_all_newer=False)
-    return done

@@ -85,7 +85,7 @@ class PartReport(NamedTuple):
 
     A preview also counts the compared keys as "equal", as "different", or, if its window hides a difference, as
     "outside" or "undated" (missing). A restore of selected keys counts those that it leaves as "equal" or "changed",
-    and those that it has "deleted". The live keys that the backup lacks are "newer", if they were counted.
+    and those that it has "deleted". The live keys that the backup lacks are "newer", once they are counted.
     """
     run: Report
     is_dry_run: bool = False
@@ -105,10 +105,10 @@ class PartReport(NamedTuple):
         names = ["created", "kept", "replaced", "expired", "locks"]
         names += ["equal", "different", "outside", "undated"] if self.is_dry_run else []
         names += ["equal", "changed", "deleted"] if self.is_selection else []
-        names += ["newer"] if self.is_dry_run or "newer" in self.counts else []
         shared = ("before", "bad", "refused", "unknown", "seconds", "complete", "problems")
         asked = {"store": part.store, "into": part.destination, "prefix": part.prefix, "dry_run": self.is_dry_run}
-        return {**asked, **{name: self.counts[name] for name in names}, **{name: run[name] for name in shared}}
+        newer = {"newer": self.counts["newer"], "newer_is_minimum": not (self.has_all_newer and self.run.is_complete)}
+        return {**asked, **{name: self.counts[name] for name in names}, **newer, **{name: run[name] for name in shared}}
 
     def describe(self, *, predicts: bool = True) -> str:
         """Return the result as one human-readable line. Unless it `predicts`, a dry run gives only its comparison."""
@@ -225,6 +225,15 @@ async def restore_selected(
     report = await restorer.run("restore")
     warn_of_missed(restorer.replicas)
     return PartReport(part, restorer.counts, report, is_selection=True)
+
+
+async def count_newer_keys(kv: Kv, saved: SortedPart, done: PartReport) -> None:
+    """Count in `done` the live keys that `saved` lacks, which the restore has left. Raises the errors of a scan."""
+    part = done.part
+    with output.step("looking for newer keys") as step:
+        async for item in kv.store(part.destination, consistency="strong").scan(part.prefix, complete=True):
+            step.done += 1
+            done.counts["newer"] += not (saved.has(item.key) or belongs_to_locks(item))
 
 
 def warn_of_no_keys(part: Part) -> None:

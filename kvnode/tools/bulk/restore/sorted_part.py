@@ -67,9 +67,9 @@ class SortedPart:
 def sorted_part(file: IO[bytes], store: str, prefix: str) -> Iterator[SortedPart]:
     """Index the keys of `store` with `prefix`. `file` must have passed `archive.check`. Raises InvalidRequest."""
     try:
-        import sqlite3  # some builds of Python lack it, and other restores do not need it
+        import sqlite3  # some builds of Python lack it, and other restores succeed without it
     except ImportError as error:
-        raise InvalidRequest("--dry-run and --only need the sqlite3 module; use a Python that includes it") from error
+        raise InvalidRequest("sorting a backup needs the sqlite3 module; use a Python that includes it") from error
     try:
         with closing(sqlite3.connect("")) as database:  # SQLite creates an anonymous file when its cache is full
             database.executescript(

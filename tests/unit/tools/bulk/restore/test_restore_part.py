@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import io
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -74,6 +76,17 @@ async def test_only_the_part_is_restored_and_a_dry_run_predicts_it(
     assert await values(orders) == {"eu/1": first, "eu/2": "open", "eu/9": "new"}
     assert await values(kv) == {}
     assert list(file.parent.iterdir()) == [file]
+
+
+@pytest.mark.slow
+async def test_a_restore_succeeds_even_if_it_cannot_count_the_newer_keys(
+    cluster: Any, orders: Any, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "sqlite3", None)
+    words = [str(file), "--store", "orders", "--prefix", "eu/", "--address", str(cluster.nodes[0].address)]
+    done = await asyncio.to_thread(CliRunner().invoke, bulk.restore, words, catch_exceptions=False)
+    assert (done.exit_code, "warning: cannot count" in done.stderr) == (0, True), done.output
+    assert "1 key created, 1 kept, 0 replaced; at least 0 live keys that the backup lacks" in done.stdout
 
 
 @pytest.mark.slow
