@@ -340,6 +340,8 @@ class TestWithHelm:
         assert (spec["replicas"], spec["strategy"]["type"]) == (1, "Recreate")
         volumes = {each.pop("name"): each for each in pod["volumes"]}
         assert (volumes["certs"]["secret"]["secretName"], volumes["continuous"]) == ("kv-backup", VOLUME)
+        (temporary,) = (each["value"] for each in container["env"] if each["name"] == "TMPDIR")
+        assert {"name": "scratch", "mountPath": temporary} in container["volumeMounts"]
         assert volumes.keys() == {each["name"] for each in container["volumeMounts"]}
 
     @pytest.mark.extras

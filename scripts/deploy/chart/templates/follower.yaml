@@ -38,6 +38,7 @@ spec:
           env:
             - { name: KVNODE_CERT, value: /etc/kvnode/certs/backup.pem }
             - { name: KVNODE_KEY, value: /etc/kvnode/certs/backup.key }
+            - { name: TMPDIR, value: /tmp }  # the image's own is not writable in this pod
           resources: {{ $follower.resources | default dict | toJson }}
           {{- include "kvnode.mounts" . | nindent 10 }}
             - { name: continuous, mountPath: /continuous }
