@@ -18,11 +18,12 @@ from support.continuous_files import history
 
 import kvclient
 from kvclient.errors import AccessDenied, ConfigError
-from kvnode.config import StoreConfig
+from kvnode.config import StoreConfig, store_tables
 from kvnode.core.acl import make_user
 from kvnode.server import messages as m
 from kvnode.server.storage.engine import Footprint
 from kvnode.testing.simulation.world import MAIN, SimWorld
+from kvnode.tools.admin import store_settings
 from kvnode.tools.bulk.backup import archive, backup
 from kvnode.tools.bulk.continuous import reader, writer
 from kvnode.tools.bulk.continuous.follower import Follower, Job
@@ -114,6 +115,24 @@ async def test_a_point_equals_an_ordinary_backup(world: SimWorld, path: Path) ->
 
 
 @inside(serving)
+async def test_a_later_point_has_new_stores_and_settings(world: SimWorld, path: Path) -> None:
+    tables = store_tables.to_tables({**CONFIG.stores, "hits": StoreConfig("hits", type="counter", ttl_s=3600)})
+    async with kvclient.connect(world.addresses) as kv, following(world, path):
+        await asyncio.sleep(2.5)
+        await kv.store("undeclared").put("new", 1)
+        await asyncio.sleep(2)
+        assert history(path)[-1] == {"new": 1}
+        await kv._pool.links["n1"].send_request(store_settings.message(m.SET_STORES, tables), world.loop.time() + 10)
+        await asyncio.sleep(5)
+        await kv.store("hits").add("page", 3)
+        await asyncio.sleep(2)
+    with reader.opened(path) as file:
+        first, last = (file.write_backup(point, io.BytesIO()) for point in (file.oldest(), file.newest()))
+    assert ("hits" in first.settings, last.settings["hits"]["type"]) == (False, "counter")
+    assert {name: tally.keys for name, tally in last.stores.items() if tally.keys} == {"hits": 1, "undeclared": 1}
+
+
+@inside(serving)
 async def test_it_waits_out_an_outage_and_erases_no_point_for_it(world: SimWorld, path: Path, log: list[str]) -> None:
     await put(world, "a", 1)
     async with following(world, path, Job(1, keep_s=30)):
@@ -130,6 +149,29 @@ async def test_it_waits_out_an_outage_and_erases_no_point_for_it(world: SimWorld
     states = history(path)
     assert (states[:3], states[-1]) == ([{"a": 1}] * 3, {"a": 2})
     assert max(intervals_s(path)) > 100
+
+
+@inside(serving)
+async def test_it_says_that_it_waits_for_a_change_of_the_ring(world: SimWorld, path: Path, log: list[str]) -> None:
+    # A node with a new disk dies while it is replacing its former self, so the change stays unfinished.
+    first, _, replaced = world.hosts
+    async with kvclient.connect(world.addresses) as kv, following(world, path):
+        world.crash(replaced.index)
+        replaced.replace_disk()
+        world.start(replaced.index)
+        await asyncio.sleep(15)
+        request = m.ChangeMembership(0, "replace", replaced.name, "", 0, b"")
+        change = asyncio.ensure_future(kv._pool.links[first.name].send_request(request, world.loop.time() + 10))
+        async with asyncio.timeout(10):
+            while not first.node.view.membership.is_joint:
+                await asyncio.sleep(0.001)
+        world.crash(replaced.index)
+        await asyncio.sleep(2)
+        before = len(history(path))
+        await asyncio.sleep(10)
+        await change
+    assert len(history(path)) == before
+    assert any("a membership change is in progress" in line for line in log), log
 
 
 @inside(serving)

@@ -7,6 +7,7 @@ import random
 import shutil
 import sqlite3
 from contextlib import closing, suppress
+from pathlib import Path
 
 import pytest
 from support.continuous_files import INTERVAL_MS, SCOPE, START_MS, add_point, history, page, values_at
@@ -301,6 +302,20 @@ def test_no_command_replaces_a_continuous_backup_that_it_may_not_read(path, monk
     monkeypatch.setattr(type(path), "open", denied)
     with pytest.raises(ConfigError, match="erase all its points"), destination.writing(path, "backup"):
         pass
+
+
+def test_a_file_of_the_first_format_opens_and_can_be_continued(tmp_path):
+    with closing(sqlite3.connect(old := tmp_path / "old.db")) as db:
+        db.executescript(Path(__file__).with_name("format_1.sql").read_text())
+    states = [{"stock": 9, "order": "open"}, {"stock": 9, "order": "paid"}, {"stock": 8}]
+    assert history(old) == [state | {"ada": b"\xff"} for state in states]
+    with writer.opened(old) as file:
+        file.check()
+        assert file.recall("node_ids", list[int]) == [1, 2, 3]
+        add_point(file, {"stock": 7})
+    with reader.opened(old) as file:
+        assert (verify(file).damage, len(list(file.points()))) == ("", 4)
+        assert file.last_value("sessions", "ada").expires_at.timestamp() == START_MS / 1000 + 3600
 
 
 def test_a_later_format_is_refused(path):

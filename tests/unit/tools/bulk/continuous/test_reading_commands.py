@@ -87,6 +87,14 @@ def test_a_time_without_a_recent_point_is_refused_with_the_nearest_ones(
         selected(path, START_MS + after_ms)
 
 
+def test_a_point_stands_for_three_long_intervals(tmp_path: Path) -> None:
+    with writer.opened(tmp_path / "shop.db") as file, file.drafting(SCOPE, is_whole=True) as draft:
+        draft.commit(START_MS, HOUR_MS)
+    assert selected(file.path, START_MS + 3 * HOUR_MS) == FIRST
+    with pytest.raises(InvalidRequest, match=f"its newest point is at {FIRST}"):
+        selected(file.path, START_MS + 3 * HOUR_MS + 1)
+
+
 def test_a_store_that_the_point_did_not_follow_is_refused(path: Path) -> None:
     follow_only_users(path)
     with pytest.raises(InvalidRequest, match="followed only store 'users', and not 'default'"):

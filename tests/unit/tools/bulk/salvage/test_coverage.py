@@ -18,6 +18,7 @@ from kvnode.server.stopped import engine_of
 from kvnode.server.storage import backends, row_codec
 from kvnode.server.storage.data_dir import DataDirectory
 from kvnode.tools.bulk.backup import archive
+from kvnode.tools.bulk.continuous import writer
 from kvnode.tools.cli.app import cli
 
 pytestmark = pytest.mark.slow
@@ -83,6 +84,14 @@ def test_a_replacement_has_the_partitions_of_the_node_that_it_replaced(tmp_path)
     assert salvage(directory(tmp_path, "n6", epoch))[1]["lost_partitions"] == {"default": lacked_by("n1")}
 
 
+def test_a_new_replica_of_a_joint_ring_is_no_survivor(tmp_path):
+    # n1 is about to get more partitions, but it may have received none of their keys yet.
+    epoch = later()
+    epoch = epoch._replace(next=epoch.ring._replace(nodes=epoch.ring.nodes[:3]))
+    code, report = salvage(directory(tmp_path, "n1", epoch))
+    assert (code, report["lost_partitions"]) == (5, {"default": lacked_by("n1")})
+
+
 @pytest.mark.parametrize("epoch", [FIRST, later()], ids=["names", "ids"])
 def test_the_empty_disk_of_a_lost_node_is_no_survivor(tmp_path, epoch):
     empty = directory(tmp_path, "n2", node_id=22, has_served=False)
@@ -108,3 +117,11 @@ def test_damage_is_a_loss_unless_each_partition_has_an_undamaged_replica(tmp_pat
     code, report = salvage(damaged)
     assert (code, report["damaged_rows"], report["lost_partitions"]) == (5, 1, {})
     assert salvage(damaged, directory(tmp_path, "n2", epoch))[0] == 0
+
+
+def test_a_salvage_does_not_replace_a_continuous_backup(tmp_path):
+    with writer.opened(file := tmp_path / "shop.db"):
+        before = file.read_bytes()
+    result = CliRunner().invoke(cli, ["salvage", str(directory(tmp_path, "n1")), "--output", str(file)])
+    assert "erase all its points" in f"{result.output}{result.exception}"
+    assert (bool(result.exit_code), file.read_bytes()) == (True, before)
