@@ -196,6 +196,7 @@ class Statistics:
         now_s = self._monotonic_s()
         durations.add(now_s - started_s, weight)
         self._recent_latency.add(now_s - started_s, weight, now_s)
+        self.clients.now_s = now_s
 
     def on_tick(self, now_s: float, late_s: float) -> None:
         """Record the event-loop lag, and go back to sampling every request if the node has been idle."""

@@ -243,7 +243,11 @@ def test_metrics_require_a_user_and_hot_keys_require_read_access(tmp_path: Path)
             for name in ("us-1", "us-1", "eu-1") * 3:
                 admin.store("orders").get(name)
             seen = [[hot["key"] for hot in kv.status()["n1"]["hot"]] for kv in (admin, shop)]
+            shop.store("orders").get("eu-1")
         assert seen == [["us-1", "eu-1"], ["eu-1"]]
+        lines = get(url, context).text.splitlines()
+        assert 'kvnode_user_calls_total{user="shop"} 2.0' in lines  # its status and its get
+        assert sum('bytes_total{user="shop"}' in line and not line.endswith(" 0.0") for line in lines) == 2
 
 
 def test_at_debug_level_a_node_logs_its_marks_without_keys_or_values(tmp_path: Path, monkeypatch) -> None:

@@ -39,9 +39,9 @@ class ClientEntry(TypedDict):
     sent_bytes: int
     load: float
     minutes: list[tuple[int, int]]
-    """Pairs of a minute since 1970 and the load in it."""
+    """Pairs of a minute since 1970 and the load in it. A reply for the last seconds has none."""
     samples: list[tuple[Subject, float]]
-    """Some of the calls, each with the load for which it stands."""
+    """Some of the calls, or of those in the busiest minute, each with the load for which it stands."""
     slowest: list[CallEntry]
     largest: list[CallEntry]
 

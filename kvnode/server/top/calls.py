@@ -89,5 +89,9 @@ def scan_load(reply: Any) -> float:
 def calls_in(reply: Any) -> int:
     """Return how many calls a reply completes. The keys that an `ItemsReply` omits count when they are read again."""
     if isinstance(reply, m.ItemsReply):
-        return len(reply.bodies) - reply.bodies.count(None)
+        answered = 0
+        for body in reply.bodies:  # `list.count` would make a slow comparison for each
+            if body is not None:
+                answered += 1
+        return answered
     return 1

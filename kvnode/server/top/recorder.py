@@ -1,13 +1,13 @@
 """Records the calls of each client connection, and collects them into the node's history (R264).
 
-An ordinary call costs one increment and a few comparisons in `on_reply`. Only these calls are looked at:
+An ordinary call costs one increment and three comparisons, in `Meter.count`. Only these calls are recorded:
 
-- The first call of a connection in each slot, which also queues the connection's meter for collection.
-- The calls that `Statistics` has sampled, and those that it never samples, such as scans and forwarded calls.
+- The first call of a connection in each slot, which also queues the connection for collection.
+- Some of the calls that `Statistics` has sampled, and all that it never samples, such as scans and forwarded calls.
 - Calls that are large, slow or have failed.
 
-Reading the clock for each reply would cost more than 1% of a get. A call is therefore compared with `now_s`, the latest
-time that the node has read for another purpose. That is at most one tick old, plus the lag of the event loop.
+Reading the clock for each reply would add about 1% to a get. A call is therefore compared with `now_s`, the latest time
+that the node has read for another purpose. That is at most one tick old, plus the lag of the event loop.
 """
 
 from __future__ import annotations
@@ -17,15 +17,13 @@ from typing import Any, Final, cast
 from kvnode.core.client_load import BYTES_PER_LOAD, CALLS_MAX, Call, Client, Sample, Tally
 from kvnode.server import messages as m
 from kvnode.server.net.connection import SocketLink
-from kvnode.server.net.meter import Meter
+from kvnode.server.net.meter import LARGE_BYTES, Meter
 from kvnode.server.runtime import Clock
 from kvnode.server.top.calls import STATUS, WATCH, calls_in, describe, identify, scan_load, value_bytes
 from kvnode.server.top.history import SLOT_MS, History
 
 SLOW_S: Final = 0.01
 """A faster call is never listed as slow."""
-LARGE_BYTES: Final = 16 * 1024
-"""A call whose value and reply are smaller is never listed as large."""
 METERS_PER_TICK: Final = 512
 """How many meters one tick collects, so that 10,000 connections do not delay requests."""
 METERS_MAX: Final = 16_384
@@ -61,17 +59,29 @@ class _Record:
         calls = self.meter.calls
         sample.load = (calls - self._sampled_calls) * (1.0 + size_bytes / BYTES_PER_LOAD)
         self._sampled_calls = calls
+        # Under light load, the statistics sample every call. These gaps grow quickly to 8, and then with the calls.
+        self.meter.next_sample = calls + min(1 + calls // 2, 8 + calls // 8)
         self.tally.limit_samples()  # first, because thinning replaces the samples, and `finish` adds to this one
         self.tally.samples.append(sample)
         self._latest = sample
 
-    def add_heavy(self, sample: Sample, calls: int, size_bytes: int, page_load: float) -> None:
-        """Add a request of a kind that is always recorded, and therefore stands for no other."""
+    def add_single(self, sample: Sample, calls: int, size_bytes: int, page_load: float) -> None:
+        """Add a sample that stands only for its own request, which has completed `calls` calls."""
         sample.load = calls + size_bytes / BYTES_PER_LOAD + page_load
         self._sampled_calls += calls
         self.tally.scan_load += page_load
         self.tally.limit_samples()
         self.tally.samples.append(sample)
+
+    def add_call(self, call: Call) -> None:
+        """Keep a call if it is among the connection's largest or slowest."""
+        tally = self.tally
+        if call.size_bytes >= LARGE_BYTES:
+            tally.add_large(call)
+        if call.took_s > self.meter.slow_s and call.sample.kind != WATCH:
+            tally.add_slow(call)
+            if len(tally.slowest) == CALLS_MAX:  # or an overload would make every call pay for a record
+                self.meter.slow_s = tally.slowest[-1].took_s
 
     def finish(self) -> Tally:
         """Move the meter's counts into the tally, and return the tally."""
@@ -83,8 +93,7 @@ class _Record:
         latest = self._latest
         if latest is not None:  # it also stands for the calls after it
             latest.load += meter.calls - self._sampled_calls
-        meter.calls = meter.received_bytes = meter.sent_bytes = 0
-        meter.record = None
+        meter.reset()
         return tally
 
 
@@ -93,9 +102,8 @@ class Recorder:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._monotonic_s = clock.monotonic_s
         self.now_s = 0.0
-        """A recent reading of the monotonic clock. `Admission` sets it for each request."""
+        """A recent reading of the monotonic clock. It is set for each admission, timed reply and tick."""
         self.history = History()
         self.users: dict[str, UserTotals] = {}
         self._active: list[_Record] = []
@@ -104,59 +112,52 @@ class Recorder:
         """The records that must be collected before the next slot begins."""
         self._slot_ends_s = 0.0
 
-    def on_reply(
-        self, link: SocketLink, message: Any, reply: Any, kind: str, started_s: float, size_bytes: int, is_wanted: bool
-    ) -> None:
-        """Count a call. `size_bytes` is the size of its reply and any large value. `is_wanted` forces a sample."""
-        meter = link.meter
-        meter.calls += 1
-        if is_wanted or meter.record is None or size_bytes >= LARGE_BYTES or self.now_s - started_s > meter.slow_s:
-            self._record(link, message, reply, kind, started_s, size_bytes)
-
     def on_rejected(self, link: SocketLink, message: Any, kind: str) -> None:
         """Count a call that was denied or shed before it was admitted."""
         meter = link.meter
         meter.calls += 1
         record = self._record_of(link)
-        tally = record.tally
-        tally.errors += 1
-        if tally.errors & (tally.errors - 1) == 0:  # only powers of two, because rejecting must stay cheap
+        record.tally.errors += 1
+        if meter.calls >= meter.next_sample:
             record.add_ordinary(describe(message, kind, meter.calls), value_bytes(message))
 
-    def _record(self, link: SocketLink, message: Any, reply: Any, kind: str, started_s: float, size_bytes: int) -> None:
+    def add(
+        self,
+        link: SocketLink,
+        message: Any,
+        reply: Any,
+        kind: str,
+        started_s: float,
+        reply_bytes: int,
+        is_sampled: bool,
+    ) -> None:
+        """Record a call that its meter has counted."""
         meter = link.meter
         if type(message) is _LIST_CLIENTS:  # or `kvnode top` would show mainly itself
             meter.calls -= 1
-            meter.sent_bytes -= size_bytes
+            meter.sent_bytes -= reply_bytes
             return
         record = self._record_of(link)
-        tally = record.tally
         sample = describe(message, kind, meter.calls)
+        size_bytes = value_bytes(message) + reply_bytes
         calls = 1
         page_load = 0.0
         if type(reply) is _FAILED:
-            tally.errors += 1
-            size_bytes = max(size_bytes, value_bytes(message))  # a rejected value may not have been weighed
+            record.tally.errors += 1
         elif type(reply) not in _USUAL_REPLIES:
             calls = calls_in(reply)
             meter.calls += calls - 1
             page_load = scan_load(reply)
-        if page_load > 0 or size_bytes >= LARGE_BYTES or calls != 1:
-            record.add_heavy(sample, calls, size_bytes, page_load)
-        else:
+        # A call that was chosen for its size, duration or failure says nothing about the connection's other calls.
+        is_typical = meter.calls == 1 or (is_sampled and meter.calls >= meter.next_sample)
+        if is_typical and calls == 1 and page_load == 0 and size_bytes < LARGE_BYTES:
             record.add_ordinary(sample, size_bytes)
-        now_s = self._monotonic_s()
-        self.now_s = now_s
-        took_s = now_s - started_s
-        is_slow = took_s > meter.slow_s and sample.kind != WATCH  # a wait for a lock is a watch too
+        else:
+            record.add_single(sample, calls, size_bytes, page_load)
+        is_slow = self.now_s - started_s > meter.slow_s and sample.kind != WATCH  # a wait for a lock is a watch too
         if (is_slow or size_bytes >= LARGE_BYTES) and sample.kind != STATUS:
-            call = Call(sample, self._clock.wall_ms() - int(took_s * 1000), size_bytes, took_s)
-            if size_bytes >= LARGE_BYTES:
-                tally.add_large(call)
-            if is_slow:
-                tally.add_slow(call)
-                if len(tally.slowest) == CALLS_MAX:  # or an overload would make every call pay for a record
-                    meter.slow_s = tally.slowest[-1].took_s
+            took_s = self._clock.monotonic_s() - started_s
+            record.add_call(Call(sample, self._clock.wall_ms() - int(took_s * 1000), size_bytes, took_s))
 
     def _record_of(self, link: SocketLink) -> _Record:
         """Return a connection's record. A new one is queued for collection."""

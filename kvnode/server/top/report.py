@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from typing import Final
 
 from kvclient.wire.top import MINUTE_MS, CallEntry, ClientEntry, ClientsReply, Subject
@@ -13,6 +13,9 @@ from kvnode.server.top.recorder import Recorder
 
 LISTED_MAX: Final = 128
 """The most clients in one reply, apart from the groups that sum the others."""
+
+_Minutes = dict[int, list[Tally]]
+"""One client's tallies, by minute since 1970. The current minute has two."""
 
 
 def report_clients(recorder: Recorder, request: m.ListClients, user: User | None, now_ms: int) -> ClientsReply:
@@ -29,12 +32,13 @@ def report_clients(recorder: Recorder, request: m.ListClients, user: User | None
         until_ms = now_ms
     only_user = "" if user is None or user.is_admin else user.name
     total = Period(since_ms)
-    minutes: defaultdict[Client, Counter[int]] = defaultdict(Counter)
+    minutes: defaultdict[Client, _Minutes] = defaultdict(dict)
     for period in periods:
         for client, tally in period.tallies.items():
             if only_user in ("", client.user):
                 total.add(client, tally)
-                minutes[client][period.from_ms // MINUTE_MS] += round(tally.load)
+                if request.since_ms:
+                    minutes[client].setdefault(period.from_ms // MINUTE_MS, []).append(tally)
     total.shrink(LISTED_MAX)
     return {
         "since_ms": since_ms,
@@ -45,7 +49,11 @@ def report_clients(recorder: Recorder, request: m.ListClients, user: User | None
     }
 
 
-def _entry(client: Client, tally: Tally, minutes: Counter[int], user: User | None) -> ClientEntry:
+def _entry(client: Client, tally: Tally, minutes: _Minutes, user: User | None) -> ClientEntry:
+    loads = {minute: round(sum(part.load for part in parts)) for minute, parts in minutes.items()}
+    # Over an hour, the usual calls of a gateway would outweigh those that made its peak.
+    at_peak = minutes[max(loads, key=loads.__getitem__)] if loads else [tally]
+    samples = thin([sample for part in at_peak for sample in part.samples], SAMPLES_MAX // 2)
     return {
         "user": client.user,
         "address": client.address,
@@ -58,8 +66,8 @@ def _entry(client: Client, tally: Tally, minutes: Counter[int], user: User | Non
         "received_bytes": tally.received_bytes,
         "sent_bytes": tally.sent_bytes,
         "load": tally.load,
-        "minutes": list(minutes.items()),
-        "samples": [(_subject(sample, user), sample.load) for sample in thin(tally.samples, SAMPLES_MAX // 2)],
+        "minutes": list(loads.items()),
+        "samples": [(_subject(sample, user), sample.load) for sample in samples],
         "slowest": [_call(call, user) for call in tally.slowest],
         "largest": [_call(call, user) for call in tally.largest],
     }

@@ -81,7 +81,7 @@ def join(
     since_ms = min(until_ms, *(reply["since_ms"] for reply in replies.values()))
     seconds = max(1.0, (until_ms - since_ms) / 1000)
     clients = _by_client(replies)
-    rows = [_row(parts, seconds, rename, has_minutes=span is not None) for parts in clients]
+    rows = [_row(parts, seconds, rename) for parts in clients]
     rows.sort(key=lambda row: -row["load"])
     calls_max = (limit + 1) // 2
     report = {
@@ -99,15 +99,14 @@ def join(
             *_gaps(replies, since_ms if span is None else span.since_ms),
         ],
     }
-    return with_fewer_rows(report, limit)
+    return with_fewer_rows(report, limit, calls_max)
 
 
-def with_fewer_rows(report: Report, limit: int) -> Report:
-    """Return `report` with `limit` clients and half as many calls. The other clients are summed in `others`."""
+def with_fewer_rows(report: Report, limit: int, calls_max: int) -> Report:
+    """Return `report` with `limit` clients and `calls_max` calls in each list. `others` sums the other clients."""
     shown, others = _busiest(report["clients"], limit)
     before = report["others"]
     sums = {field: before[field] + sum(row[field] for row in others) for field in _SUMMED}
-    calls_max = (limit + 1) // 2
     return report | {
         "clients": shown,
         "others": {"clients": before["clients"] + len(others), **sums, "calls_per_s": round(sums["calls_per_s"], 1)},
@@ -139,13 +138,13 @@ def _who(parts: Sequence[_Part]) -> Report:
     }
 
 
-def _row(parts: Sequence[_Part], seconds: float, rename: Rename, *, has_minutes: bool) -> Report:
+def _row(parts: Sequence[_Part], seconds: float, rename: Rename) -> Report:
     entries = [part.entry for part in parts]
     calls = sum(entry["calls"] for entry in entries)
     received_bytes = sum(entry["received_bytes"] for entry in entries)
     sent_bytes = sum(entry["sent_bytes"] for entry in entries)
     load = sum(entry["load"] for entry in entries) / seconds
-    minutes = _sums(pair for entry in entries for pair in entry["minutes"]) if has_minutes else {}
+    minutes = _sums(pair for entry in entries for pair in entry["minutes"])
     peak = max(minutes, key=minutes.__getitem__, default=None)
     if peak is not None:  # an average over an hour would hide a client that did its harm in one minute
         load = max(load, minutes[peak] / 60)
@@ -184,6 +183,9 @@ def main_subject(samples: Sequence[tuple[Subject, float]]) -> Subject:
         return max(loads, key=lambda subject: (loads[subject], len(subject[2])), default=(kind, "", "", False))
     wider = {prefix for subject in major for prefix in _widened(subject) if prefix != subject}
     narrowest = [subject for subject in major if subject not in wider]
+    common = set.intersection(*map(_widened, narrowest))
+    if shared := [prefix for prefix in common if prefix[2]]:  # two large values show as "video/", not as one of them
+        return max(shared, key=lambda subject: (len(subject[2]), not subject[3]))
     return max(narrowest, key=lambda subject: (loads[subject], not subject[3], subject))
 
 

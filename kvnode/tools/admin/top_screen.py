@@ -20,7 +20,7 @@ def screen(report: Report, columns: int | None = None, lines: int | None = None)
     for limit in range(len(report["clients"]) - 1, 0, -1):
         if not (columns and lines) or sum(math.ceil(len(line) / columns) or 1 for line in text.split("\n")) <= lines:
             break
-        text = _text(with_fewer_rows(report, limit), columns)
+        text = _text(with_fewer_rows(report, limit, calls_max=max(1, limit // 3)), columns)
     return text
 
 
@@ -39,7 +39,7 @@ def _text(report: Report, columns: int | None) -> output.SafeText:
             parts += ["", title, _calls(calls, columns)]
     estimates = "A client's load, kind, store and key are estimates."
     if any(row["peak_at"] for row in report["clients"]):
-        estimates += " Its load is that of its peak minute, and its other rates are averages."
+        estimates += " They describe its peak minute, and its other rates are averages."
     return output.paragraphs([*parts, "", estimates, *_legend(report["clients"]), *_gaps(report)])
 
 
@@ -82,9 +82,10 @@ def _table(
     wide = output.plain_table((*headers, *_SUBJECT), [(*row, *end) for row, end in zip(rows, ends, strict=True)])
     if not columns or max(map(len, wide.split("\n"))) <= columns:
         return output.SafeText(wide)
-    firsts = output.plain_table(headers, rows).split("\n")
-    seconds = output.plain_table(_SUBJECT, ends).split("\n")
-    return output.SafeText("\n".join(f"{first}\n    {second}" for first, second in zip(firsts, seconds, strict=True)))
+    header, *firsts = output.plain_table(headers, rows).split("\n")
+    _, *seconds = output.plain_table(_SUBJECT, ends).split("\n")
+    pairs = (f"{first}\n    {second}" for first, second in zip(firsts, seconds, strict=True))
+    return output.SafeText("\n".join([header, *pairs]))
 
 
 def _client(row: Report) -> str:

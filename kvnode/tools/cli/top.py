@@ -64,8 +64,8 @@ def top(
     Without --since and --until, it covers the last 5 to 10 seconds, and on a terminal it refreshes until Ctrl-C.
 
     A client is one process, shown as user@address program[pid]. Its load is its calls a second, plus 1 for each KiB,
-    plus the work of its scans. With --since or --until, that is the load of its busiest minute, and the other rates
-    are averages. A key that ends in * is a prefix.
+    plus the work of its scans. With --since or --until, its load, kind and key are those of its busiest minute,
+    and the other rates are averages. A key that ends in * is a prefix.
 
     You see no values, and only keys that you may read. Only an admin sees other users' clients. The exit code is 4 if
     no node lists its clients.

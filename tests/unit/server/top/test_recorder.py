@@ -41,11 +41,15 @@ class Node:
         link.user, link.address, link.greeting = user, "10.0.0.7", hello  # type: ignore[assignment]
         return link
 
-    def get(self, link: SocketLink, key: bytes, size_bytes: int = 0, took_s: float = 0.0) -> None:
+    def get(
+        self, link: SocketLink, key: bytes, size_bytes: int = 0, took_s: float = 0.0, is_sampled: bool = False
+    ) -> None:
         get = m.Get(1, b"default\0" + key, 0, 1, 1000, 0)
         link.meter.sent_bytes += size_bytes
-        started_s = self.clock.monotonic_s() - took_s
-        self.recorder.on_reply(link, get, m.ItemReply(1, b"", {}), "eventual get", started_s, size_bytes, False)
+        self.recorder.now_s = self.clock.monotonic_s()
+        if link.meter.count(is_sampled, size_bytes, took_s):
+            started_s = self.clock.monotonic_s() - took_s
+            self.recorder.add(link, get, m.ItemReply(1, b"", {}), "eventual get", started_s, size_bytes, is_sampled)
 
     def report(self, user: User | None = None) -> ClientsReply:
         return report_clients(self.recorder, EVER, user, self.clock.wall_ms())
@@ -107,6 +111,39 @@ async def test_an_overload_does_not_make_every_call_pay_for_a_record() -> None:
     (entry,) = node.report()["clients"]
     assert len(entry["samples"]) == 4
     assert [call["subject"][2] for call in entry["slowest"]] == ["worst", "k", "k"]
+
+
+async def test_few_calls_are_recorded_even_if_the_statistics_sample_all() -> None:
+    node = Node()
+    link = node.connect()
+    for _ in range(200):
+        node.get(link, b"k", is_sampled=True)
+    (entry,) = node.report()["clients"]
+    assert len(entry["samples"]) < 20
+    assert sum(load for _, load in entry["samples"]) == entry["calls"] == 200
+
+
+async def test_a_slow_call_does_not_stand_for_the_calls_before_it() -> None:
+    node = Node()
+    link = node.connect()
+    for _ in range(50):
+        node.get(link, b"usual")
+    node.get(link, b"slow", took_s=1)
+    (entry,) = node.report()["clients"]
+    assert {subject[2]: load for subject, load in entry["samples"]} == {"usual": 50, "slow": 1}
+
+
+async def test_the_samples_of_a_longer_period_are_those_of_the_clients_busiest_minute() -> None:
+    node = Node()
+    link = node.connect()
+    for minute, (key, calls) in enumerate([(b"usual", 10), (b"hot", 15), (b"usual", 10), (b"usual", 10)], 1):
+        for _ in range(calls):
+            node.get(link, key)
+        node.recorder.collect()
+        node.recorder.history.begin_slot(node.clock.wall_ms() + minute * MINUTE_MS)
+    (entry,) = node.report()["clients"]
+    assert [subject[2] for subject, _ in entry["samples"]] == ["hot"]
+    assert [load for _, load in entry["minutes"]] == [10, 15, 10, 10]
 
 
 @pytest.mark.slow

@@ -64,6 +64,7 @@ def test_one_client_does_not_fill_the_list_of_slow_calls() -> None:
         (["user/1", "user/2", "user/3"], "user/*"),
         (["user:1:name", "user:2:name", "user:3:name", "x"], "user:*"),
         (["app||cart1", "app||cart2", "app||cart3"], "app||cart*"),
+        (["video/1", "video/2"], "video/*"),
         (["a", "b", "c"], "*"),
     ],
 )
@@ -91,11 +92,11 @@ def test_the_screen_explains_groups_and_clients_without_a_name() -> None:
 
 
 def test_a_refreshing_screen_fits_a_small_terminal() -> None:
-    report = joined([entry(pid) for pid in range(1, 21)]) | {"largest": []}
+    report = joined([entry(pid) for pid in range(1, 21)])
     lines = screen(report, 80, 23).split("\n")
     assert len(lines) <= 23
     assert max(len(line) for line in lines if "web.py" in line) <= 80
-    assert any("web.py[1]" in line for line in lines)
+    assert any("web.py[4]" in line for line in lines)
 
 
 def test_a_span_covers_whole_minutes() -> None:
