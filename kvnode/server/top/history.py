@@ -37,6 +37,8 @@ class History:
             self._minutes.append(Period(now_ms))
             self._slot.from_ms = self._previous.from_ms = now_ms
             return
+        if now_ms // SLOT_MS == self._slot.from_ms // SLOT_MS:  # cluster time can run slower than the node's timer
+            return
         minute = self._minutes[-1]
         for client, tally in self._slot.tallies.items():
             minute.add(client, tally)

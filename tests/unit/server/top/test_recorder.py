@@ -187,6 +187,15 @@ def test_the_history_covers_one_hour() -> None:
     assert history.first_ms == (200 - HISTORY_MINUTES) * MINUTE_MS
 
 
+def test_a_timer_that_is_ahead_of_cluster_time_drops_no_recent_call() -> None:
+    history = History()
+    history.begin_slot(MINUTE_MS)
+    history.add(*next(distinct_clients(1)))
+    history.begin_slot(MINUTE_MS + 4500)
+    history.begin_slot(MINUTE_MS + 5000)
+    assert [len(period.tallies) for period in history.recent()] == [1, 0]
+
+
 def test_the_calls_before_a_pause_are_not_among_the_last_seconds() -> None:
     history = History()
     history.begin_slot(MINUTE_MS)
