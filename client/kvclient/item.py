@@ -21,6 +21,7 @@ from kvclient.wire.values import (
     Version,
     body_is_absent,
     body_times,
+    content_pack,
     format_etag,
 )
 
@@ -37,8 +38,11 @@ UNDECODED: Final = object()
 
 Times = tuple[int, int] | bytes
 """An item's expiry and creation times: a tuple of Unix milliseconds, or bytes that have not been decoded yet."""
-Fields = tuple[str, Version, bytes, Times, Mapping[str, Any] | None, bytes]
-"""An item's key, version, content, times, explanation and CRDT state, in one tuple that is cheap to assign."""
+Fields = tuple[str, Version, bytes | None, Times, Mapping[str, Any] | None, bytes]
+"""An item's key, version, content, times, explanation and CRDT state, in one tuple that is cheap to assign.
+
+The content is None if the item was created with its value, which is then `bytes`. That saves a copy of the value.
+"""
 _KEY: Final = 0
 _VERSION: Final = 1
 _CONTENT: Final = 2
@@ -95,7 +99,7 @@ class Item(Generic[V]):
 
     @property
     def _content(self) -> bytes:
-        return self._fields[_CONTENT]
+        return item_content(self)
 
     def _times(self) -> tuple[int, int]:
         times = self._fields[_TIMES]
@@ -139,17 +143,23 @@ class Item(Generic[V]):
     @property
     def text(self) -> str | None:
         """The JSON text exactly as stored (see `RawJson`), or None if the value is `bytes`."""
-        return contents.json_text(self._content) if self._content else None
+        content = self._fields[_CONTENT]
+        return contents.json_text(content) if content else None
 
     @property
     def is_json(self) -> bool:
         """True if the value is JSON. False for `bytes`, and for an item from `scan(values=False)`."""
-        return contents.is_json(self._content) if self._content else False
+        content = self._fields[_CONTENT]
+        return contents.is_json(content) if content else False
 
     @property
     def raw(self) -> bytes:
         """The undecoded value: the `bytes`, or the JSON text in UTF-8. Empty for `scan(values=False)`."""
-        return contents.payload(self._content) if self._content else b""
+        content = self._fields[_CONTENT]
+        if content is None:
+            value: bytes = self._value
+            return value
+        return contents.payload(content) if content else b""
 
     @property
     def etag(self) -> str:
@@ -192,8 +202,8 @@ class Item(Generic[V]):
         return hash(self._fields[:_CONTENT])
 
     def __reduce__(self) -> tuple[Any, ...]:
-        key, version, content, _, explain, state = self._fields
-        return Item, (key, version, content, *self._times(), None if explain is None else dict(explain), state)
+        key, version, _, _, explain, state = self._fields
+        return Item, (key, version, self._content, *self._times(), None if explain is None else dict(explain), state)
 
     def __repr__(self) -> str:
         return f"Item(key={self.key!r}, value={self.value!r:.200}, etag={self.etag!r})"
@@ -205,7 +215,8 @@ class TypedItem(Item):
     __slots__ = ("_decode",)
 
     def __init__(self, item: Item, decode: Callable[[str, bytes], Any]) -> None:
-        self._fields = item._fields
+        has_content = item._fields[_CONTENT] is not None
+        self._fields = (item if has_content else item.showing(item._content))._fields
         self._value = UNDECODED
         self._decode = decode
 
@@ -231,7 +242,10 @@ def _datetime(time_ms: int) -> datetime | None:
 
 def item_content(item: Item | None) -> bytes:
     """Return the item's stored content, including its tag byte; empty if `item` is None."""
-    return b"" if item is None else item._fields[_CONTENT]
+    if item is None:
+        return b""
+    content = item._fields[_CONTENT]
+    return content_pack(TAG_BYTES, item._value) if content is None else content
 
 
 def item_expires_ms(item: Item) -> int:

@@ -15,21 +15,33 @@ from kvclient.ops.requests.mutation import Mutation
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import ADD, CHECK_ABSENT, CHECK_PRESENT, PUT_KEEP_TTL, Applied, Conflict
 from kvclient.wire.integers import integer_content
-from kvclient.wire.values import Version, body_version, name_hash
+from kvclient.wire.values import BODY_HEADER_BYTES, TAG_BYTES, TAG_JSON, Version, body_version, name_hash
 
 _UNDECODED: Final = UNDECODED  # compiled code looks up an imported name at each use
 _blank_item: Final[Callable[[], Item]] = partial(object.__new__, Item)
 
 
-def new_item(key: str, version: Version, content: bytes, times: Times, explain: Any) -> Item:
+def new_item(
+    key: str, version: Version, content: bytes | None, times: Times, explain: Any, value: object = _UNDECODED
+) -> Item:
     """Create an `Item` for a value that is not a CRDT.
 
     This bypasses `Item.__init__`, which is slow to call from this compiled module (decision 0006).
     """
     item = _blank_item()
     item._fields = (key, version, content, times, explain, b"")
-    item._value = _UNDECODED
+    item._value = value
     return item
+
+
+def item_read(key: str, version: Version, body: bytes, explain: Any) -> Item | None:
+    """Return the same as `item_from_body`, only faster. `version` is that of `body`."""
+    if len(body) <= BODY_HEADER_BYTES or body[BODY_HEADER_BYTES] > TAG_JSON:
+        return item_from_body(key, body, explain)
+    header = body[:BODY_HEADER_BYTES]
+    if body[BODY_HEADER_BYTES] == TAG_BYTES:
+        return new_item(key, version, None, header, explain, value=body[BODY_HEADER_BYTES + 1 :])
+    return new_item(key, version, body[BODY_HEADER_BYTES:], header, explain)
 
 
 def item_applied(
