@@ -82,13 +82,13 @@ class UpdateQueue:
                 self._idle[call.name] = queue
                 if len(self._idle) > IDLE_MAX:
                     del self._idle[next(iter(self._idle))]
+        if isinstance(outcome, Item):
+            return outcome
         if isinstance(outcome, DeadlineExceeded | OutcomeUnknown):
             stalls = self._context.pool.stalls
             stalls.note_timer(call.deadline_s + LATE_S)  # an idle client has no ticks until it sends a request
             raise stalls.explain(outcome)
-        if isinstance(outcome, BaseException):
-            raise outcome
-        return outcome
+        raise outcome
 
     def _expire(self, call: Update) -> None:
         if call.operation_id is not None:
@@ -181,11 +181,10 @@ class _KeyQueue:
 
     async def _read(self, calls: list[Update]) -> None:
         """Read the key's current item for the waiting updates `calls`. If the read fails, they all get its error."""
-        r = max((call.r for call in calls if call.r is not None), default=None)
+        asked = [call.r for call in calls if call.r is not None]
         self._requests_sent += 1
         try:
-            timeout_s = max(call.left_s() for call in calls)
-            self._remember_item(await calls[0].read(r, timeout_s))
+            self._remember_item(await calls[0].read(max(asked) if asked else None, _longest_left_s(calls)))
         except KvError as error:
             for call in calls:
                 call.fail(error)
@@ -223,9 +222,8 @@ class _KeyQueue:
         self._requests_sent += 1
         began_s = self._loop.time()
         try:
-            timeout_s = max(call.left_s() for call in writers)
             reply, issued_at_ms = await strong_write.mutate(
-                self._context, change, timeout_s, named=partial(_assign_ids, writers)
+                self._context, change, _longest_left_s(writers), named=partial(_assign_ids, writers)
             )
         except KvError as error:
             if any(map(_has_expired_unsent, writers)):
@@ -306,6 +304,11 @@ class _KeyQueue:
             self._paused_until_s = self._loop.time() + took_s * (0.5 + runtime.fraction())
             self._wins = 0
             self._wins_before_pause = min(2 * self._wins_before_pause, WINS_MAX)
+
+
+def _longest_left_s(calls: list[Update]) -> float:
+    """Return the seconds until the latest deadline of `calls`."""
+    return max(map(Update.left_s, calls))
 
 
 def _has_expired_unsent(call: Update) -> bool:
