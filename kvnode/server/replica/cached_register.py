@@ -60,9 +60,9 @@ class CachedRegister(Register):
         - The ballot of a commit that was rejected because the key might have been purged.
         - The ballot of a proposal found on disk, which may have been chosen and served before this node was killed.
         """
-        self.size_bytes = memory_bytes(key_state)
+        self.size_bytes = memory_bytes(key, key_state)
 
 
-def memory_bytes(key_state: KeyState) -> int:
-    """Return the estimated size of a row in memory."""
-    return _ROW_OVERHEAD_BYTES + held_bytes(key_state)
+def memory_bytes(key: bytes, key_state: KeyState) -> int:
+    """Return the estimated size of a row and its key in memory."""
+    return _ROW_OVERHEAD_BYTES + len(key) + held_bytes(key_state)

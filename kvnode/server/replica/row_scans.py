@@ -21,6 +21,7 @@ from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.deltas import Deltas
 from kvnode.server.replica.gaps import is_deleted
 from kvnode.server.replica.row_traits import held_bytes
+from kvnode.server.replica.scan_cache import plain_body
 from kvnode.server.storage.engine import Engine
 
 _LISTED_KEYS_MAX: Final = 8192
@@ -112,6 +113,14 @@ class RowScans:
         if self._arriving and key in self._arriving:
             return False
         return not self._deltas.held or key not in self._deltas.held
+
+    def plain_value(self, key: bytes) -> bytes:
+        """Return the value of a key's register, which may have expired, or empty bytes if a scan needs more of it.
+
+        It is a shortcut for `needs_recovery`, `may_hide` and `visible`, which each look the key up.
+        """
+        register = self._cache.get(key)
+        return b"" if register is None or register.needs_recovery else plain_body(register.durable)
 
     def may_hide(self, key: bytes, stored: KeyState) -> bool:
         """Return whether a key may have an acknowledged write that this replica does not show to readers (R71).

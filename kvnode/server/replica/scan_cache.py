@@ -7,6 +7,9 @@ that passes over a store once therefore displaces nothing. The memory is part of
 it from the least used registers, and new registers take it back from the oldest values. While few scans
 find their values here, a `FillBudget` lets only a sample of the loaded rows reach the doorkeeper.
 
+The cache may always use a quarter of its limit, and more only in proportion to the registers. With the defaults, scans
+thus add at most 16 MiB of values to an otherwise idle node, and take 64 MiB on a node whose register cache was full.
+
 Invariant: a key has a value here only while its row cannot change. `Registers` calls `forget` whenever a key gets a
 register, which every write needs, and when it drops a row. Bulk repair inserts only keys that have no row.
 """
@@ -57,14 +60,18 @@ class ScanCache:
             self._budget.on_hits(1)
         return body
 
-    def offer(self, key: bytes, row: KeyState) -> bool:
-        """Note that a scan has loaded the durable `row` of a key that is not cached. Return whether it is now."""
-        if not self._budget.on_misses(1) or not self._was_loaded(key) or not (body := _cacheable_body(row)):
+    def offer(self, key: bytes, row: KeyState, registers_bytes: int) -> bool:
+        """Note that a scan has loaded the durable `row` of a key that is not cached. Return whether it is now.
+
+        `registers_bytes` is the present size of all registers.
+        """
+        if not self._budget.on_misses(1) or not self._was_loaded(key) or not (body := plain_body(row)):
             return False
         self._bodies[key] = body
         self.size_bytes += _entry_bytes(key, body)
         self._excess_bytes = max(0, self._excess_bytes - _entry_bytes(key, body))
-        while self.size_bytes > self._bytes_max:
+        allowed_bytes = min(self._bytes_max, (self._bytes_max + 3 * registers_bytes) // 4)
+        while self.size_bytes > allowed_bytes:
             self._evict()
         return True
 
@@ -99,7 +106,7 @@ class ScanCache:
             self.forget(key)
 
 
-def _cacheable_body(row: KeyState) -> bytes:
+def plain_body(row: KeyState) -> bytes:
     """Return the visible value, or empty bytes if a scan needs more of the row, as for a proposal or a CRDT."""
     if row.accepted_ballot or has_txn_state(row.committed.dedup_table) or held_bytes(row) >= ROW_BYTES_MAX:
         return b""

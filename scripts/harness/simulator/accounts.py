@@ -86,9 +86,7 @@ BALANCED: Final[dict[str, Callable[[Any], int]]] = {
     "Recency._bytes": lambda it: sum(len(key) + recency._ENTRY_BYTES for key in it._listed),
     "Recency.listed_bytes": lambda it: sum(use.size_bytes for use in it._listed.values()),
     "Recency.expired_bytes": lambda it: sum(it._listed[key].size_bytes for key in it._expired),
-    "PromiseCache._bytes": lambda it: sum(
-        len(each.overlay) + promise_cache._PROMISE_BYTES for each in it._held.values()
-    ),
+    "PromiseCache._bytes": lambda it: sum(promise_cache._entry_bytes(*entry) for entry in it._held.items()),
     "RowWindow._free_bytes": lambda it: it._bytes_max - sum(size_bytes for size_bytes, _ in it._held.values()),
     "Watches.count": lambda it: sum(map(len, it._waits.values())),
     "PrefixWatches._held_keys": lambda it: sum(len(each.keys) for each in it._subscriptions.values()),

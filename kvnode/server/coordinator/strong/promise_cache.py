@@ -8,7 +8,7 @@ from typing import Final
 from kvnode.core.paxos.proposer import CachedPromise
 
 _PROMISE_BYTES: Final = 300
-"""Estimated memory overhead of one cached promise, excluding its eventual write."""
+"""Estimated memory overhead of one cached promise, excluding its key and its eventual write."""
 _EVICTED_SHARE: Final = 64
 """A full cache evicts `1 / _EVICTED_SHARE` of its promises at once.
 
@@ -35,7 +35,7 @@ class PromiseCache:
         cached = self._held.get(key)
         if cached is not None:
             del self._held[key]
-            self._bytes -= len(cached.overlay) + _PROMISE_BYTES
+            self._bytes -= _entry_bytes(key, cached)
         return cached
 
     def clear(self) -> None:
@@ -47,7 +47,11 @@ class PromiseCache:
         """Store the promise from a successful round, evicting the least recently used ones if necessary."""
         self.take(key)
         self._held[key] = cached
-        self._bytes += len(cached.overlay) + _PROMISE_BYTES
+        self._bytes += _entry_bytes(key, cached)
         while self._held and (len(self._held) > self._promises_max or self._bytes > self._bytes_max):
             for oldest in list(islice(self._held, 1 + len(self._held) // _EVICTED_SHARE)):
                 self.take(oldest)
+
+
+def _entry_bytes(key: bytes, cached: CachedPromise) -> int:
+    return _PROMISE_BYTES + len(key) + len(cached.overlay)

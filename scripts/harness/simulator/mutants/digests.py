@@ -70,4 +70,4 @@ def scanned_value_survives_a_drop(patch: Patcher) -> None:
 
 def scanned_value_is_cached_during_a_drop(patch: Patcher) -> None:
     """Keep the value of a dropped row that is scanned before its removal reaches the disk."""
-    patch.setattr(Registers, "offer_scanned", lambda registers, key, row: registers.scanned.offer(key, row))
+    patch.setattr(Registers, "offer_scanned", lambda registers, key, row: registers.scanned.offer(key, row, 0))

@@ -225,7 +225,7 @@ def test_a_key_stays_cached_after_its_probation_only_if_this_node_has_used_it(us
     for number in range(6):
         registers.digest_for_peer(KEY + b"%d" % number)
     assert (registers.peek(KEY) is not None) == (use in ("get", "write"))
-    assert registers._probation._size_bytes == 4 * memory_bytes(EMPTY_KEY_STATE)
+    assert registers._probation._size_bytes == 4 * memory_bytes(KEY + b"0", EMPTY_KEY_STATE)
     replica.check_digest()
 
 
@@ -300,6 +300,24 @@ def test_a_row_with_a_proposal_stays_undecided_in_repeated_scans():
     assert replica.page(m.SCAN_VALUES | m.SCAN_UNDECIDED) == [("key", b"")]
 
 
+@pytest.mark.parametrize("needs_recovery", [NO_BALLOT, ballot(2)])
+@pytest.mark.parametrize("accepted_ballot", [NO_BALLOT, ballot(2)])
+@pytest.mark.parametrize("now_ms", [4, 5])
+def test_a_scan_lists_a_register_as_it_lists_the_durable_row(now_ms, accepted_ballot, needs_recovery):
+    row = state(1, expires_ms=5)
+    if accepted_ballot:
+        row = row._replace(promised=ballot(2), accepted_ballot=ballot(2), accepted=Record(visible_body(state(2)), b""))
+    replica = Replica({KEY: row})
+    options = m.SCAN_VALUES | m.SCAN_MARKS
+    from_disk = replica.page(options, now_ms)
+    replica.write(state(3))  # it is not durable yet
+    replica.registers.get(KEY).needs_recovery = needs_recovery
+    reader = PageReader(replica.registers, m.Scan(0, "s", "", [0, 1], "", 9, options), now_ms)
+    reader.read()
+    assert reader.rows == from_disk
+    assert reader.unrecovered == ([KEY] if needs_recovery else [])
+
+
 def full_cache():
     """Return a replica with 400 keys, whose cache is full with the first 60."""
     keys = [b"\0\0s\0%03d" % number for number in range(400)]
@@ -334,6 +352,23 @@ def test_repeated_scans_borrow_half_of_the_cache_from_idle_keys_and_return_it():
     for key in keys[10:200]:
         registers.get(key)
     assert registers.scanned.size_bytes == 0
+
+
+def test_scans_alone_fill_only_an_eighth_of_the_cache():
+    keys = [b"\0\0s\0%03d" % number for number in range(100)]
+    registers = Replica(dict.fromkeys(keys, state(1, 1000)), registers_max=1000, register_bytes_max=80_000).registers
+    for number in range(0, 100, 10):
+        scan_from(registers, number)
+        scan_from(registers, number)
+    assert 8000 < registers.scanned.size_bytes <= 10_000
+
+
+def test_long_keys_count_towards_the_limit_of_the_cache():
+    keys = [KEY + b"%01000d" % number for number in range(100)]
+    registers = Replica(dict.fromkeys(keys[::2], state(1)), registers_max=1000, register_bytes_max=30_000).registers
+    for key in keys:
+        registers.get(key)
+    assert 10_000 < sum(len(key) for key in keys if registers.peek(key)) <= 30_000
 
 
 @pytest.mark.reaches("count-declines-large-values")
@@ -378,7 +413,7 @@ def test_scans_that_seldom_meet_a_cached_value_rarely_add_one_until_some_repeat(
 
     def count_added(keys, loads):
         drawn = (b"%d" % rng.choice(keys) for _ in range(loads))
-        return sum(not cache.get(key) and cache.offer(key, row) for key in drawn)
+        return sum(not cache.get(key) and cache.offer(key, row, 50_000) for key in drawn)
 
     assert count_added(range(2000), 5000) < 150
     count_added(range(-30, 0), 1000)
