@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from itertools import islice
 from pathlib import Path
-from typing import Any
 
 import httpx
 import pytest
 from support.gateways import make_settings
-from support.live_pages import TOKEN, proxied
+from support.live_pages import caller, proxied, read_state
 from support.real_clusters import RealCluster
 
 import kvclient
@@ -35,16 +32,6 @@ ADMIN = UserConfig(may=(Rule("admin"),))
 def playground(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
     with proxied(tmp_path_factory.mktemp("live"), 3) as running:
         yield running
-
-
-def caller(cluster: RealCluster) -> httpx.Client:
-    return httpx.Client(base_url=cluster.config.gateway.url, headers={"dapr-api-token": TOKEN}, timeout=30)
-
-
-def read_state(http: httpx.Client) -> Any:
-    with http.stream("GET", "/live/events") as stream:
-        _history, state = islice((line for line in stream.iter_lines() if line.startswith("data:")), 2)
-        return json.loads(state.removeprefix("data:"))
 
 
 @pytest.mark.slow

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import shutil
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
 import pytest_asyncio
-from support.live_pages import TOKEN, proxied
+from support.live_pages import TOKEN, caller, proxied, read_state
 from support.real_clusters import RealCluster
 
 import kvclient
+from kvclient.internal import program_named
 from kvnode import config as configuration
+from kvnode.config.security import Rule, SecurityConfig, UserConfig
 from kvnode.local import daemon, plan, statefile
 from kvnode.util.sanitize import sanitize_line
 
@@ -92,6 +95,22 @@ async def put(cluster: RealCluster, values: dict[str, object], **options: Any) -
 async def search(page: Page, text: str, button: str = "Search") -> None:
     await page.get_by_label("Prefix or key").fill(text)
     await page.get_by_role("button", name=button, exact=True).click()
+
+
+@asynccontextmanager
+async def reading(kv: kvclient.Kv, key: str) -> AsyncIterator[None]:
+    """Read a key about twenty times a second during the block."""
+
+    async def read() -> None:
+        while True:
+            await kv.get(key)
+            await asyncio.sleep(0.05)
+
+    await kv.get(key)
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(read())
+        yield
+        task.cancel()
 
 
 async def move_clock(page: Page, seconds: float) -> None:
@@ -363,6 +382,46 @@ async def test_the_page_reports_a_lost_gateway_and_its_cards_recover(page: Page,
     await expect(page.locator("#value")).to_have_value("7")
     await expect(page.locator("#copies .state")).to_have_text(["current"] * 3)
     await expect(page.locator("main")).not_to_contain_text("not responding")
+
+
+async def test_the_headline_says_that_a_node_is_catching_up(tab: Page, playground: RealCluster) -> None:
+    """A real node catches up too soon to be seen, so the page gets an edited state."""
+    with caller(playground) as http:
+        state = read_state(http) | {"well": "", "problems": ["n3 is catching up"], "is_only_catching_up": True}
+    stream = f"event: state\ndata: {json.dumps(state)}\n\n"
+    await tab.route("**/live/events?*", lambda route: route.fulfill(body=stream, content_type="text/event-stream"))
+    await tab.goto(playground.config.gateway.url)
+    await expect(tab.locator("#status")).to_contain_text(re.compile(r"Catching up\s+n3 is catching up"))
+    await expect(tab.locator("#nodes")).to_contain_text("p99, last 10 s")
+
+
+# -- clients
+
+
+async def test_the_busiest_client_is_listed_first_and_its_name_stays_text(page: Page, playground: RealCluster) -> None:
+    first = page.locator("#clients tbody tr").first
+    cells = [f"{MARKUP}[{os.getpid()}]", *[ANY_TEXT] * 4, re.compile("get"), "default", MARKUP, ANY_TEXT, "127.0.0.1"]
+    await put(playground, {MARKUP: bytes(50_000)})
+    await page.set_viewport_size(PHONE)
+    await page.locator("#clients-card").scroll_into_view_if_needed()
+    with program_named(MARKUP):
+        async with kvclient.connect(playground.addresses, timeout=30) as kv, reading(kv, f"app||{MARKUP}"):
+            await expect(first.locator("td")).to_have_text(cells)
+    await expect(page.locator("img")).to_have_count(0)
+    assert await page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
+
+
+async def test_a_gateway_whose_user_is_no_admin_shows_only_that_users_clients(tab: Page, tmp_path: Path) -> None:
+    users = {"admin": UserConfig(may=(Rule("admin"),)), "gateway": UserConfig(may=(Rule("read", "default"),))}
+    with proxied(tmp_path, 1, security=SecurityConfig("users"), users=users) as cluster, program_named("secret.py"):
+        cert, key = cluster.config.pair("admin")
+        admin = {"cert": cert, "key": key, "ca": cluster.config.ca}
+        async with kvclient.connect(cluster.addresses, timeout=30, **admin) as kv, reading(kv, "app||k"):
+            await tab.goto(cluster.config.gateway.url)
+            await tab.locator("#clients-card").scroll_into_view_if_needed()
+            await expect(tab.locator("#clients")).to_contain_text("kvnode gateway")
+            await expect(tab.locator("#clients-notes")).to_contain_text("Only the clients of the gateway's user")
+            assert "secret.py" not in await tab.locator("#clients-card").inner_text()
 
 
 # -- as time passes

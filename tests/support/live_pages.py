@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from kvnode import config as configuration
@@ -27,3 +30,15 @@ def proxied(directory: Path, nodes: int, *options: str, **changes: Any) -> Itera
         with daemon.cluster(config, "--proxied", *options, with_gateway=True):
             patch.undo()
             yield RealCluster(config)
+
+
+def caller(cluster: RealCluster) -> httpx.Client:
+    """Return a client of the cluster's gateway that has the token."""
+    return httpx.Client(base_url=cluster.config.gateway.url, headers={"dapr-api-token": TOKEN}, timeout=30)
+
+
+def read_state(http: httpx.Client) -> Any:
+    """Return the next state that the gateway sends to a live page."""
+    with http.stream("GET", "/live/events") as stream:
+        _history, state = islice((line for line in stream.iter_lines() if line.startswith("data:")), 2)
+        return json.loads(state.removeprefix("data:"))

@@ -46,7 +46,7 @@ _START = """SwaggerUIBundle({url: "openapi.json", dom_id: "#page", deepLinking: 
 """
 _POLICY = "default-src 'self'; img-src 'self' data:; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'"
 _HEADERS = {"content-security-policy": _POLICY, "x-content-type-options": "nosniff"}
-_LIVE_SCRIPTS = ("live.js", "keys.js", "editor.js", "replicas.js", "answers.js", "common.js")
+_LIVE_SCRIPTS = ("live.js", "keys.js", "editor.js", "replicas.js", "clients.js", "answers.js", "common.js")
 _LIVE_FILES = {
     "/": ("live.html", "text/html"),
     "/live/live.css": ("live.css", "text/css"),

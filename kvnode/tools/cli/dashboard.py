@@ -41,6 +41,7 @@ _NODE_FIELDS = (
     "bytes",
     "ops_per_s",
     "p99_ms",
+    "latency_period_s",
     "peers",
     "hints",
     "repairs",
@@ -192,13 +193,14 @@ class DashboardBackend:
 
 
 def _diagnose(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool) -> Stats:
-    problems = diagnosis.problems(table, nodes, is_local=is_local, with_tolerance=False)  # "survives" has it
-    problems = diagnosis.concerns(problems, nodes)
+    lasting = diagnosis.problems(table, nodes, is_local=is_local, with_tolerance=False)  # "survives" has it
+    problems = diagnosis.concerns(lasting, nodes)
     has_quorum = table and diagnosis.has_quorums(table, nodes)
     return {
         "has_quorum": has_quorum,
         "survives": [survival.describe_now(survival.critical_now(table, nodes), nodes)] if table and has_quorum else [],
         "problems": problems,
+        "is_only_catching_up": not lasting and bool(diagnosis.catching_up(nodes)),
         "well": diagnosis.healthy_summary(table, nodes) if table and not problems else "",
     }
 

@@ -51,10 +51,16 @@ function ago(at) {
 
 export const answered = (count, total, noun) => `${count} of ${total} ${noun}${total === 1 ? "" : "s"} answered`;
 
-/** Fill a card's last line, as in "2 of 3 nodes answered just now; n1 is missing". Without an `origin`, hide it. */
+/** Fill a card's line, as in "2 of 3 nodes answered just now; n1 is missing". Without an `origin`, hide it. */
 export function drawOrigin(line, { origin, at, isPartial, remark } = {}) {
   fill(line, { class: isPartial ? "origin warn" : "origin" }).hidden = !origin;
   if (origin) show(line, `${origin} `, html("time", { "data-at": at }, ago(at)), remark ? `; ${remark}` : "");
+}
+
+/** Fill the line of a card that shows the whole cluster. `missing` names those of `count` nodes that did not reply. */
+export function drawNodesOrigin(line, count, missing, at) {
+  const remark = missing.length && `${missing.join(", ")} ${missing.length > 1 ? "are" : "is"} missing`;
+  drawOrigin(line, { origin: answered(count - missing.length, count, "node"), at, isPartial: missing.length, remark });
 }
 
 export function drawAges() {

@@ -1,7 +1,8 @@
 // Renders the events from dashboard.py.
 // Buttons are updated in place, so that keyboard focus survives an update.
 
-import { answered, drawAges, drawOrigin, noteNodes } from "./answers.js";
+import { drawAges, drawNodesOrigin, noteNodes } from "./answers.js";
+import { refreshClients } from "./clients.js";
 import { $, exact, fill, fragment, html, number, report, request, show, showEach, size, svg, url } from "./common.js";
 import { countDown, openKey, refreshKeys } from "./keys.js";
 
@@ -32,10 +33,7 @@ const missingNodes = (nodes) => nodes.filter((node) => !node.peers).map(({ node 
 
 /** Say on each card of the whole cluster how many nodes gave its figures. */
 function drawOrigins({ nodes }) {
-  const missing = missingNodes(nodes);
-  const origin = answered(nodes.length - missing.length, nodes.length, "node");
-  const remark = missing.length && `${missing.join(", ")} ${missing.length > 1 ? "are" : "is"} missing`;
-  for (const line of document.querySelectorAll("[data-polled]")) drawOrigin(line, { origin, at: Date.now(), isPartial: missing.length, remark });
+  for (const line of document.querySelectorAll("[data-polled]")) drawNodesOrigin(line, nodes.length, missingNodes(nodes), Date.now());
 }
 
 function drawStatus(kind, headline, lines) {
@@ -129,6 +127,7 @@ function drawCharts() {
   if (!points.length) return;
   drawChart("rate", 1);
   drawChart("p99", 2);
+  show($("p99-period"), points.length > 1 ? `p99 of the last ${Math.max(1, Math.round(points.at(-1)[0] - points.at(-2)[0]))} s` : "p99");
   drawChart("errors", 3);
 }
 
@@ -148,8 +147,8 @@ function drawNodes({ nodes, has_faults, quorums, survives }) {
     show(row.querySelector(".cause"), node.degraded);
     show(row.querySelector(".address"), node.address);
     show(row.querySelector(".zone"), node.zone ? `, zone ${/^[\w.-]+$/.test(node.zone) ? node.zone : JSON.stringify(node.zone)}` : "");
-    const p99 = number(node.p99_ms);
-    show(row.querySelector("dl"), ...figures({ keys: number(node.keys), data: size(node.bytes), "requests/s": number(node.ops_per_s), "p99 ms": p99 }));
+    const p99 = { [node.latency_period_s ? `p99, last ${node.latency_period_s} s` : "p99"]: node.p99_ms ? `${number(node.p99_ms)} ms` : "–" };
+    show(row.querySelector("dl"), ...figures({ keys: number(node.keys), data: size(node.bytes), "requests/s": number(node.ops_per_s), ...p99 }));
     row.querySelector(".faults").hidden = !has_faults;
     const faults = [node.state === "down" ? "restart" : "kill", node.state === "paused" ? "resume" : "pause", "cut"];
     row.querySelectorAll("button").forEach((button, index) => {
@@ -211,10 +210,10 @@ function draw(state) {
   show($("cluster"), state.cluster);
   show($("updated"), `as of ${new Date().toLocaleTimeString()}`);
   if (state.well) drawStatus("good", "Healthy", [state.well]);
-  else if (state.has_quorum) drawStatus("warn", "Needs attention", state.problems);
+  else if (state.has_quorum) drawStatus("warn", state.is_only_catching_up ? "Catching up" : "Needs attention", state.problems);
   else drawStatus("bad", state.ring ? "Quorum lost" : "Ring unavailable", state.problems);
   noteNodes(state.nodes);
-  for (const card of [drawOrigins, drawRing, drawCharts, drawNodes, drawRepair, drawEvents, drawUsage, drawHot, refreshKeys]) card(state);
+  for (const card of [drawOrigins, drawRing, drawCharts, drawNodes, drawRepair, drawEvents, drawUsage, drawHot, refreshKeys, refreshClients]) card(state);
   reconnectAfter(EVENT_TIMEOUT_MS + 250 * state.nodes.length); // a large cluster is polled less often
 }
 

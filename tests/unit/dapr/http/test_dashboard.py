@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvnode.dapr.errors import StateError
-from kvnode.dapr.http.dashboard import error_rate, latency_delta, p99_ms, visible_hot_keys, visible_usage
+from kvnode.dapr.http.dashboard import error_rate, latency_delta, node_p99_ms, p99_ms, visible_hot_keys, visible_usage
 from kvnode.dapr.http.key_browser import Visibility
 from kvnode.dapr.http.node_events import node_events
 from kvnode.dapr.settings import DaprStore, GatewaySettings
@@ -44,6 +45,13 @@ def test_the_p99_covers_the_requests_between_two_polls() -> None:
     assert p99_ms(latency_delta(before, now)) == 2
     for idle_restarted_or_silent in ((now, now), (now, before), ({}, now), (now, {})):
         assert p99_ms(latency_delta(*idle_restarted_or_silent)) is None
+
+
+def test_a_nodes_p99_is_that_of_status_unless_it_may_be_old() -> None:
+    polled = Counter({(0.0, 0.1): 1})
+    assert node_p99_ms({"latency_ms": {"p99": 400.0}, "latency_period_s": 10}, polled) == 400
+    assert node_p99_ms({"latency_ms": {"p99": 0.0}, "latency_period_s": 10}, polled) is None
+    assert node_p99_ms({"latency_ms": {"p99": 400.0}}, polled) == 99
 
 
 @pytest.mark.parametrize(
