@@ -116,8 +116,8 @@ def _resembles(given: str, known: str) -> bool:
     if known == TTL_NAME and given.startswith("ttl") and given != "ttlexpiretime":
         return True
     if len(meant) <= 5:
-        return given[:1] == meant[0] and _edit_distance(given, meant) <= 1
-    return _edit_distance(given, meant) <= 2
+        return given[:1] == meant[0] and edit_distance(given, meant) <= 1
+    return edit_distance(given, meant) <= 2
 
 
 def _closely_resembles(given: str, known: str) -> bool:
@@ -126,11 +126,11 @@ def _closely_resembles(given: str, known: str) -> bool:
     This is stricter than `_resembles`: it does not match other words, such as "eta", "concurrent" or "ttlPolicy".
     """
     if known == TTL_NAME:
-        return _ttl_with_unit.fullmatch(given) is not None or _edit_distance(given, _normalize(known)) <= 2
-    return _edit_distance(given, known) <= (1 if len(known) > 5 else 0)
+        return _ttl_with_unit.fullmatch(given) is not None or edit_distance(given, _normalize(known)) <= 2
+    return edit_distance(given, known) <= (1 if len(known) > 5 else 0)
 
 
-def _edit_distance(one: str, other: str) -> int:
+def edit_distance(one: str, other: str) -> int:
     """Return the edit distance of two strings, counting insertions, deletions, substitutions and adjacent swaps."""
     before: list[int] = []
     last = list(range(len(other) + 1))

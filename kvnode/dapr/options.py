@@ -6,10 +6,8 @@ An unknown option value is rejected, so that a request never gets a weaker guara
 from __future__ import annotations
 
 import json
-import logging
 import re
 from collections.abc import Mapping
-from functools import cache
 from typing import Literal, NamedTuple
 
 from kvclient import Concurrency, Consistency, InvalidRequest, RawJson, Ttl
@@ -18,7 +16,7 @@ from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN
 from kvclient.wire.values import KEY_BYTES_MAX
 from kvnode.dapr import errors
 from kvnode.dapr.errors import Call, Kind
-from kvnode.dapr.field_names import SESSION_NAME, SIBLINGS_NAME, TTL_NAME
+from kvnode.dapr.field_names import SESSION_NAME, SIBLINGS_NAME, TTL_NAME, edit_distance
 from kvnode.dapr.settings import SEPARATOR
 
 ITEMS_MAX = 16_384
@@ -37,9 +35,12 @@ _CONCURRENCIES: dict[str, Concurrency] = {"first-write": "first-write", "last-wr
 _INTEGER = re.compile(r"[+-]?[0-9]{1,20}", re.ASCII)
 BOUNDS = ("least", "min", "max")
 """The request metadata names that set limits on the result of an increment. `least` is another name for `min`."""
-_LIKE_ADD = frozenset({"add", "inc", "incr", "incrby", "increment", "dec", "decr", "decrby", "decrement", "subtract"})
-
-_log = logging.getLogger("kvnode.dapr")
+_SYNONYMS = {
+    "add": ("inc", "incr", "incrby", "increment", "dec", "decr", "decrby", "decrement", "subtract"),
+    "remove": ("rem", "srem"),
+}
+"""For each value of the metadata `operation`, the words that callers may send in its place."""
+_STRINGS_START = re.compile(r'\s*\[\s*["\]]')
 
 
 class Save(NamedTuple):
@@ -145,17 +146,19 @@ def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
     An add applies to an integer or a set, and a remove applies to a set. Raises StateError if either is invalid.
 
     `save` is returned unchanged if `operation` has another value, or if the value to save is a JSON object. The reason
-    is that programs also use the metadata name `operation` for their own purposes.
+    is that programs also use the metadata name `operation` for their own purposes. A near miss such as "incr" is
+    refused, though, if the value looks like its operand.
     """
     value = metadata.get("operation", "")
     least = metadata.get("least", "")
     if value and value != "add" and _INTEGER.fullmatch(least):
         raise errors.malformed(f"metadata.operation must be 'add' if metadata.least is set, not {value!r:.80}")
-    if value not in ("add", "remove"):
-        if value and value.lower() in _LIKE_ADD:
-            _warn_of_overwrite(value.lower())
+    if not value:
         return save
     amount = save.value if isinstance(save.value, str) else save.value.decode(errors="replace")
+    if value not in ("add", "remove"):
+        _refuse_misspelled(value, amount)
+        return save
     if amount.lstrip().startswith("{"):
         return save
     if save.etag or save.concurrency == "first-write":
@@ -173,13 +176,17 @@ def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
     return save._replace(amount=_integer("value", amount), least=minimum, most=most)
 
 
-@cache  # Each word is logged once.
-def _warn_of_overwrite(operation: str) -> None:
-    _log.warning(
-        "a save with metadata.operation like %r overwrites its key, because that counts as the program's own metadata:"
-        ' to change a number, send exactly "add"',
-        operation,
-    )
+def _refuse_misspelled(operation: str, value: str) -> None:
+    """Raise StateError if a save seems to be an add or a remove, because its operand would replace the stored value."""
+    if not (_INTEGER.fullmatch(value.strip()) or _STRINGS_START.match(value)):
+        return
+    word = operation.strip().lower()
+    for meant, synonyms in _SYNONYMS.items():
+        if word in synonyms or (len(word) <= len(meant) + 1 and edit_distance(word, meant) <= 1):
+            raise errors.malformed(
+                f"metadata.operation is {operation!r:.80}, so the save would overwrite the key: write {meant!r}, or"
+                " give your own metadata another name"
+            )
 
 
 def _elements(text: str) -> list[str]:

@@ -114,13 +114,20 @@ def test_the_prefix_counts_towards_the_length_of_a_key() -> None:
 ADD = {"operation": "add"}
 
 
-def test_an_operation_that_resembles_an_add_is_saved_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    options._warn_of_overwrite.cache_clear()
-    save = options.Save("k", b"1")
-    for operation in ("incr", "INCR", "checkout"):
-        assert options.with_operation(save, {"operation": operation, "min": "0"}) == save
-    (message,) = caplog.messages
-    assert "'incr' overwrites its key" in message
+@pytest.mark.parametrize(
+    ("value", "operation", "meant"),
+    [
+        *((b"1", operation, "add") for operation in ("incr", "INCR", "Add", "add ", "ad", "addd", "subtract")),
+        (RawJson('["a"]'), "sadd", "add"),
+        (RawJson('["a"]'), "Remove", "remove"),
+        (RawJson('["a"]'), "remvoe", "remove"),
+        (RawJson('["a"]'), "srem", "remove"),
+    ],
+)
+def test_a_misspelled_operation_does_not_overwrite_the_key(value: bytes | RawJson, operation: str, meant: str) -> None:
+    with pytest.raises(StateError, match=f"would overwrite the key: write '{meant}'") as refused:
+        options.with_operation(options.Save("k", value), {"operation": operation})
+    assert refused.value.kind is Kind.MALFORMED
 
 
 def test_a_value_may_be_a_number_to_add() -> None:
@@ -156,6 +163,10 @@ def test_an_invalid_integer_add_is_rejected(save: options.Save, metadata: dict[s
     [
         (b"1", {"operation": "checkout"}),
         (b"1", {"least": "3"}),
+        (b"tea", {"operation": "increment"}),
+        (RawJson('{"count": 2}'), {"operation": "increment"}),
+        (RawJson('["a"]'), {"operation": "move"}),
+        (RawJson("[1]"), {"operation": "Add"}),
         (b"1", {"operation": "sort", "least": "recent"}),
         (RawJson('{"item": "tea"}'), {"operation": "add"}),
         (b' {"item": "tea"}', {"operation": "remove"}),
