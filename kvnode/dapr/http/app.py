@@ -36,6 +36,7 @@ from kvnode.dapr.http.request import (
     Connection,
     Request,
     TooLarge,
+    proxy_header,
 )
 from kvnode.dapr.http.responses import NO_CONTENT, HttpResponse
 from kvnode.dapr.metadata import GatewayMetadata
@@ -102,6 +103,7 @@ class Api:
         self._origin_check = OriginCheck(settings.host, settings.allowed_hosts, is_local=settings.is_local)
         self._token = settings.token.encode()
         self._accounts = settings.accounts
+        self._expects_proxy = bool(settings.allowed_hosts)
         self._states: States | None = None
         self._quorums: QuorumHealth | None = None
         save = _Route(self._save, Call.SAVE)
@@ -210,12 +212,19 @@ class Api:
         return response._replace(headers=[*response.headers, (_SESSION, token.encode())]) if token else response
 
     async def _why_refused(self, scope: Scope, headers: Mapping[bytes, bytes]) -> str:
-        """Return an error message if the request comes from another site's page or from another account, or else ""."""
+        """Return an error message if the request comes from another site's page, account or proxy, or else ""."""
         reason = self._origin_check.rejection_reason(scope["method"], headers)
         if reason or self._accounts is None:
             return reason
         connection: Connection = scope[CONNECTION]
         if connection.refusal is None:
+            # A proxy connects as the gateway's own account or as root, whoever its visitor is (S17).
+            if not self._expects_proxy and (header := proxy_header(scope)):
+                return (
+                    f"the request has passed through a proxy (header {header!r:.80}), and the gateway has no token:"
+                    " start it with DAPR_API_TOKEN, or, if the proxy authenticates its visitors, add the proxy's host"
+                    " to [gateway] allowed_hosts in cluster.toml"
+                )
             connection.refusal = self._accounts.refusal(scope["client"], scope["server"])
         return await connection.refusal
 

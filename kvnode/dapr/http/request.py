@@ -27,6 +27,8 @@ MISPLACED_HEADERS = frozenset(
     }
 )
 """Option names that callers send as headers by mistake. A write that has one of them is rejected."""
+_PROXY_HEADERS = (b"forwarded", b"via", b"x-forwarded-", b"x-real-ip")
+"""The names and name prefixes of the HTTP headers that proxies add to a request."""
 NO_OPTIONS = RequestOptions()
 _MAX_AGE = re.compile(r"(?:^|[ ,])max-age=([0-9]{1,9})(?:$|[ ,])")
 CONNECTION = "kvnode.connection"
@@ -173,3 +175,8 @@ class Request:
 
 def _unquoted(etag: str) -> str:
     return etag[1:-1] if len(etag) > 2 and etag[0] == etag[-1] == '"' else etag
+
+
+def proxy_header(scope: Scope) -> str:
+    """Return the name of a header that a proxy has added to the request, or "" if it has none."""
+    return next((name.decode("latin-1") for name, _ in scope["headers"] if name.startswith(_PROXY_HEADERS)), "")

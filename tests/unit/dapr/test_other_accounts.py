@@ -1,4 +1,4 @@
-"""A gateway without a token serves only its own account (S17). The cluster is scripted."""
+"""A gateway without a token serves only its own account, and no proxy's visitors (S17). The cluster is scripted."""
 
 from __future__ import annotations
 
@@ -18,10 +18,14 @@ from kvnode.dapr.settings import DaprStore, GatewaySettings
 
 
 @asynccontextmanager
-async def running(cluster: Any, accounts: Pretended, host: str = "127.0.0.1") -> AsyncIterator[tuple[str, str]]:
+async def running(
+    cluster: Any, accounts: Pretended, host: str = "127.0.0.1", **options: Any
+) -> AsyncIterator[tuple[str, str]]:
     seeds = tuple(node.address for node in cluster.nodes)
     stores = {"s": DaprStore("s", "default")}
-    settings = GatewaySettings(seeds, "test", stores, host=host, http_port=0, grpc_port=0, accounts=accounts.check)
+    settings = GatewaySettings(
+        seeds, "test", stores, host=host, http_port=0, grpc_port=0, accounts=accounts.check, **options
+    )
     stopped, served = asyncio.Event(), asyncio.get_running_loop().create_future()
     serving = asyncio.ensure_future(gateway.serve(settings, stopped, lambda *at: served.set_result(at)))
     try:
@@ -42,6 +46,19 @@ async def test_an_http_connection_is_checked_once_and_a_health_check_never(
         assert ((await http.get("/v1.0/healthz")).status_code, accounts.lookups) == (204, 0)
         statuses = [(await http.get(path)).status_code for path in ("/v1.0/state/s", "/v1.0/metadata", "/docs")]
         assert (statuses, accounts.lookups) == ([status] * 3, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("allowed_hosts", "status"), [((), 403), (("shop.example",), 200)])
+async def test_the_visitors_of_a_proxy_are_refused_unless_its_host_is_allowed(
+    cluster: Any, allowed_hosts: tuple[str, ...], status: int
+) -> None:
+    async with (
+        running(cluster, Pretended(), allowed_hosts=allowed_hosts) as (address, _),
+        httpx.AsyncClient(base_url=f"http://{address}", headers={"X-Forwarded-For": "192.0.2.1"}) as http,
+    ):
+        statuses = [(await http.get(path)).status_code for path in ("/v1.0/healthz", "/v1.0/state/s", "/docs")]
+        assert statuses == [204, status, status]
 
 
 @pytest.mark.slow
