@@ -80,6 +80,21 @@ def test_the_settings_of_the_guide_follow_the_variable_and_hide_its_token(celery
     assert "s3cr3t" not in app.bugreport()
 
 
+@pytest.mark.parametrize("url", ["kvnode://db1/results?token=s3cr3t", "kvnode:///results?zone=east&token=s3cr3t"])
+def test_a_token_that_celery_report_would_print_is_refused(celery: Any, monkeypatch: Any, url: str) -> None:
+    from kvclient.integrations import celery as integration
+
+    monkeypatch.setattr(integration, "connect", lambda url, **options: None)
+    with pytest.raises(kvclient.InvalidRequest, match="celery report") as refused:
+        celery.Celery(backend=url, set_as_current=False).backend.as_uri()
+    assert "s3cr3t" not in str(refused.value)
+
+    monkeypatch.setenv("KVNODE_URL", "kvnode://db1/results?token=s3cr3t")
+    app = celery.Celery(backend="kvnode://", set_as_current=False)
+    assert pickle.loads(pickle.dumps(app.backend)).as_uri() == "kvnode://db1:7401/results"
+    assert "s3cr3t" not in app.bugreport()
+
+
 def test_the_banner_does_not_show_the_token(celery: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     from kvclient.integrations import celery as integration
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
@@ -55,6 +56,12 @@ class KvnodeBackend(KeyValueStoreBackend):
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         for name in EXPIRY_SETTINGS:
             to_seconds(app.conf.get(name), f"the setting {name}")
+        # `celery report` prints the setting without creating a backend, and masks only what comes before the @.
+        if re.search("[?&]token=", str(app.conf.result_backend)):
+            raise InvalidRequest(
+                "the setting result_backend has the option token=, which `celery report` would print: write the token"
+                " before the @, as in kvnode://:TOKEN@HOST/STORE, or put it into KVNODE_TOKEN"
+            )
         super().__init__(app, url=resolve(url), **options)
         self.__dict__.pop("apply_chord", None)  # the base class has replaced the method by that of its own protocol
         self._kv = connect(self.url, fails_fast=False)
