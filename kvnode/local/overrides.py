@@ -1,7 +1,7 @@
 """What the user has asked of a running local cluster through commands, instead of through its cluster file.
 
 Suppose that the file has no `w`, and the user runs `kvnode up -w 2`. The user has then asked for W=2, until the file
-gets another `w`, or until `reload`, `apply` or the next `up` takes the file as it is.
+gets another `w`, or until `apply` or the next `up` takes the file as it is.
 """
 
 from __future__ import annotations
@@ -50,12 +50,19 @@ class Overrides:
         listed = {node.id for node in file.nodes}
         kept = [node for node in file.nodes if node.id in members or node.id not in self.nodes]
         added = [node for node in running.nodes if node.id in self.nodes and node.id not in listed]
-        stores = {name: file.stores[DEFAULT_STORE].inherited_by(name) for name in self.stores}
         # No node is left if commands have removed all that the file lists, and it no longer lists those that run.
         nodes = (*kept, *added) or file.nodes
-        asked = replace(file, nodes=nodes, stores={**stores, **file.stores})
+        asked = replace(self._with_stores(file), nodes=nodes)
         # Even without options, `Replication` lowers N, W and R to fit a cluster from which nodes were removed.
         return self.replication(file).applied_to(asked) if self.quorums or self.nodes else asked
+
+    def for_reload(self, file: Config) -> Config:
+        """Return `file` with the stores, W and R of the options. A reload cannot change the nodes or N."""
+        return replace(self.replication(file), replicas=None).applied_to(self._with_stores(file))
+
+    def _with_stores(self, file: Config) -> Config:
+        stores = {name: file.stores[DEFAULT_STORE].inherited_by(name) for name in self.stores}
+        return replace(file, stores={**stores, **file.stores})
 
     def options(self, file: Config) -> list[str]:
         """Return the options that the next `kvnode up` needs to keep these requests."""
@@ -71,10 +78,11 @@ class Overrides:
         stores = tuple(dict.fromkeys((*earlier.stores, *self.stores)))
         return replace(self, quorums=earlier.quorums | self.quorums, stores=stores).with_nodes(set(earlier.nodes))
 
-    def after_reload(self, *, keeps_w_and_r: bool) -> Overrides:
-        """Return what is left after a reload, which takes the stores from the file but leaves the ring alone."""
-        quorums = {key: values for key, values in self.quorums.items() if keeps_w_and_r or key == "replicas"}
-        return replace(self, quorums=quorums, stores=())
+    def after_reload(self, file: Config, *, keeps_w_and_r: bool) -> Overrides:
+        """Return what is left after a reload of `file`, whose edits of W, R and the stores end the options for them."""
+        lasting = {"replicas", *self.replication(file).given}
+        quorums = {key: values for key, values in self.quorums.items() if keeps_w_and_r or key in lasting}
+        return replace(self, quorums=quorums, stores=tuple(name for name in self.stores if name not in file.stores))
 
     def after_apply(self) -> Overrides:
         """Return what is left after `kvnode apply`."""

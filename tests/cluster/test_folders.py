@@ -153,18 +153,17 @@ def must(line: str, code: int = 0) -> str:
     return done.stdout + done.stderr
 
 
-def test_a_file_that_replaces_the_options_of_up_says_what_changes(shop: Path) -> None:
+def test_the_options_of_up_survive_a_reload_and_a_start_says_what_changes(shop: Path) -> None:
     plan.DEFAULT_CONFIG.write_text(plan.on_free_ports(plan.default(2)).to_toml())
     lines = must("up -d --no-gateway -w 2 --store extra").splitlines()
     [advice] = [line for line in lines if len(line) > 80]  # a message is wrapped only on a terminal
     assert "can lose an acknowledged write" in advice
     assert "not in effect" not in must("restart n1")  # an option is not an edit
-    assert must("reload").splitlines()[1:] == [
-        '[stores.default] w: 2 -> "majority", also in 5 other stores',
-        "[stores.extra] is removed",
-    ]
+    assert must("reload").splitlines()[1:] == []
     must("down")
-    assert "[stores.default] r: 1 -> 2" in must("up -d --no-gateway -r 2")
+    restarted = must("up -d --no-gateway -r 2")
+    assert "[stores.default] r: 1 -> 2" in restarted
+    assert "[stores.extra] is removed" in restarted
     must("down")
     resumed = must("up -d --no-gateway --data-dir .kvnode")  # this does not read the file, so the option lasts
     assert "R=2" in resumed

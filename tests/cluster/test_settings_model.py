@@ -168,7 +168,7 @@ class Machine:
         self.believe(self.run("restart", node))
 
     def reload(self):
-        self.options = {}
+        self.options = {key: (was, given) for key, (was, given) in self.options.items() if self.file[key] == was}
         self.believe(self.run("reload"))
 
     def apply(self):
@@ -233,6 +233,16 @@ def test_a_file_that_is_put_back_after_apply_takes_effect_at_the_next_start(mach
     machine.undo()
     machine.step("up")
     assert machine.used == machine.file
+
+
+def test_a_reload_keeps_each_option_of_up_until_the_file_sets_it(machine):
+    machine.up(w=2, r=2)
+    machine.edit(w=3)
+    machine.step("reload")
+    assert (machine.used["w"], machine.used["r"]) == (3, 2)
+    machine.undo()
+    machine.step("reload")
+    assert (machine.used["w"], machine.used["r"]) == (machine.file["w"], 2)
 
 
 def test_no_advice_undoes_the_options_of_up(machine):

@@ -80,7 +80,7 @@ def not_in_effect(path: Path, file: Config, effect: InEffect, overrides: Overrid
             f" run {down} and {up}{later}"
         )
     if not effect.has_users_of(asked) and RELOAD_OBSTACLES.isdisjoint(keys):
-        reload = shell.command("reload", *where) + later + _first_keep(edits.of_stores(file, asked))
+        reload = shell.command("reload", *where) + later
         yield Pending(f"the cluster file has other users than those in effect: run {reload}")
     yield from map(Pending, other_engines(asked, effect.nodes))
 

@@ -393,8 +393,8 @@ def up(
     default store's. Once a cluster has data, `kvnode apply` changes its nodes and replicas. Until then, a file that
     differs in those does not change W and R either.
 
-    -w, -r and --store last until the next `kvnode up`, `reload` or `apply` reads your cluster file. Without such a
-    file, the cluster keeps them.
+    -w, -r and --store last until the next `kvnode up` or `apply` reads your cluster file. Without such a file, the
+    cluster keeps them.
     """
     from kvnode.local import missing_engine, plan
     from kvnode.local import supervisor as supervision

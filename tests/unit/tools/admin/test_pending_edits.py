@@ -89,10 +89,7 @@ def test_only_an_engine_that_a_node_does_not_use_needs_a_rebuild(engine, count):
     ("changes", "expected"),
     [
         ({"stores": stores(ttl_s=60)}, '`kvnode apply`, but first edit the file ([stores.default] w: "majority" -> 2'),
-        (
-            {"users": {"ann": UserConfig()}},
-            '`kvnode reload`, but first edit the file ([stores.default] w: "majority" -> 2',
-        ),
+        ({"users": {"ann": UserConfig()}}, "other users than those in effect: run `kvnode reload`"),
         ({"undeclared_stores": "refuse"}, "run `kvnode down` and `kvnode up -w2`"),
         ({"stores": stores(w=3)}, "w: 2 -> 3, also in 4 other stores): run `kvnode apply`"),
     ],
