@@ -392,11 +392,8 @@ BACKENDS = {
 
 
 @pytest.mark.filterwarnings("ignore:Cache key will cause errors if used with memcached")
-@pytest.mark.parametrize(
-    ("name", "is_named"),
-    [(name, False) for name in BACKENDS] + [(name, True) for name in ("django", "json", "msgpack", "herd")],
-)
-def test_django_sessions_and_cache_entries_survive_the_move(run, node, store, url, name, is_named) -> None:
+@pytest.mark.parametrize("name", BACKENDS)
+def test_django_sessions_and_cache_entries_survive_the_move(run, node, store, url, name) -> None:
     if name == "Lz4" and sys.version_info >= (3, 15):
         pytest.importorskip("lz4", reason="needs lz4, which has no wheel for this Python")
     require("django", "django_redis", "pyzstd", *(["lz4"] if name == "Lz4" else []))
@@ -420,7 +417,8 @@ def test_django_sessions_and_cache_entries_survive_the_move(run, node, store, ur
         session.update(login)
         session.save()
         caches["default"].set_many(values, None)
-    serializer = django_entries.serializer_format(options.get("SERIALIZER", "pickle")) if is_named else None
+    named = "custom-int" if "serializer" in options else options.get("SERIALIZER")
+    serializer = django_entries.serializer_format(named) if named else None
     assert run(convert=backend, serializer=serializer).exit_code == 0
     with override_settings(CACHES={"default": new}):
         assert dict(SessionStore(session.session_key).items()) == login
@@ -446,7 +444,7 @@ def test_a_conversion_never_unpickles(run, redis, store, tmp_path) -> None:
     data = pickle.dumps(Trap(tmp_path / "unpickled"))
     redis.mset({"plain": data, "compressed": zlib.compress(data)})
     redis.rpush("queue", "job")
-    assert run(convert="django").bad == run(convert="django-redis").bad == 1
+    assert (run(convert="django").bad, run(convert="django-redis").bad) == (2, 1)
     assert contents(store) == {"django:plain": data, "django:compressed": data}
     assert not (tmp_path / "unpickled").exists()
 
@@ -475,10 +473,14 @@ def test_the_values_of_a_custom_serializer_are_not_guessed(backend, data, expect
     assert django_entries.convert("k", data, backend, LIMIT, print, serializer)[1] == expected
 
 
-def test_a_guess_is_reported_and_a_wrong_serializer_is_refused() -> None:
-    notes: list[str] = []
-    django_entries.convert("k", b"7", "django", LIMIT, notes.append)
-    assert "--serializer" in notes[0]
+@pytest.mark.parametrize("backend", ["django", "django-redis"])
+@pytest.mark.parametrize("data", [b'{"a": 1}', b"\x81\xa1a\x01"], ids=["json", "msgpack"])
+def test_a_serializer_other_than_pickle_must_be_named(backend, data) -> None:
+    with pytest.raises(InvalidRequest, match=r"not in the format pickle.*--serializer"):
+        django_entries.convert("k", data, backend, LIMIT, print)
+
+
+def test_a_wrong_serializer_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="not in the format json"):
         django_entries.convert("k", pickle.dumps("a"), "django-redis", LIMIT, print, "json")
 

@@ -37,13 +37,13 @@ def redis(tmp_path):
 
 
 def read(url, meanwhile=lambda source: None, *, retry_s=60, note=print):
-    """Return the keys, and the gaps and doubts. `meanwhile` is called after the first batch."""
+    """Return the keys, and the gaps. `meanwhile` is called after the first batch."""
     with closing(redis_source.RedisSource(url, ReadOptions(), note, retry_s)) as source:
         reading, batches = source.read(1 << 16, 0), source._batches()
         entries = next(batches)
         meanwhile(source)
         entries += [entry for batch in batches for entry in batch]
-        return {entry.parse().key for entry in entries}, " ".join([*reading.gaps(), *reading.doubts])
+        return {entry.parse().key for entry in entries}, " ".join(reading.gaps())
 
 
 def user(redis, rights):
@@ -78,11 +78,11 @@ def test_a_cursor_is_not_used_on_another_server(redis, tmp_path):
             read(redis.url, fail_over)
 
 
-def test_a_server_without_info_is_doubted_and_is_read_on_one_connection(redis):
+def test_a_server_without_info_is_a_gap_and_is_read_on_one_connection(redis):
     url = user(redis, "~* +@read")
-    keys, doubts = read(url)
+    keys, gaps = read(url)
     assert keys == set(KEYS)
-    assert "refuses INFO" in doubts
+    assert "refuses INFO" in gaps
     with pytest.raises(InvalidRequest, match="unknown whether the same server"):
         read(url, lambda _: redis.client_kill_filter(_type="normal"))
 
@@ -97,16 +97,16 @@ def test_a_database_that_is_emptied_meanwhile_is_doubted(redis):
     assert "counted 1,000 at the start and 0 at the end" in read(redis.url, lambda _: redis.flushall())[1]
 
 
-def test_a_replica_is_doubted_and_is_refused_without_its_link(redis, tmp_path):
+def test_a_replica_is_a_gap_and_is_refused_without_its_link(redis, tmp_path):
     with server(tmp_path, "--replicaof", "127.0.0.1", str(redis.port)) as replica:
 
         def wait_for(state):
             wait_until(lambda: replica.info()["master_link_status"] == state, f"the link to be {state}")
 
         wait_for("up")
-        keys, doubts = read(replica.url)
+        keys, gaps = read(replica.url)
         assert keys == set(KEYS)
-        assert "is a replica" in doubts
+        assert "is a replica" in gaps
         with pytest.raises(InvalidRequest, match="without a link"):
             read(replica.url, lambda _: redis.shutdown(nosave=True) or wait_for("down"), retry_s=0)
         with pytest.raises(ConfigError, match="REPLICAOF NO ONE"):

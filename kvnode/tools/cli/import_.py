@@ -127,7 +127,7 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
     metavar="NAME",
     callback=_checked_serializer,
     help="The serializer of the cache for --convert: pickle, json, msgpack, custom, or its dotted path from the"
-    " settings. Default: guessed from each value.",
+    " settings. custom-int is a custom one that writes integers as digits. Default: pickle.",
 )
 @click.option(
     "--consistency",

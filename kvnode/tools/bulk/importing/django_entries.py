@@ -5,14 +5,15 @@ serializer. kvnode's backend (`kvclient.integrations.django`) reads pickles and 
 `serializer` option. It lacks the options of django-redis, such as compression, so this module recognizes their effects
 in the data and undoes them.
 
-The serializer cannot be recognized with certainty: the byte "7" is the integer 7 in JSON, but 55 in msgpack. It is
-guessed, with a notice, only if the user does not name it. If it is named, a value is stored as follows:
+The serializer cannot be recognized with certainty: the byte "7" is the integer 7 in JSON, but 55 in msgpack. The user
+must therefore name it, unless it is pickle, the default of both backends. A value is stored as follows:
 
     Serializer    From Django's backend    From django-redis
     pickle        unchanged                unchanged
     json          as JSON                  as JSON
     msgpack       unchanged                as a pickle
     custom        unchanged                unchanged
+    custom-int    unchanged, but digits become a JSON integer, as django-redis's always do
 
 The columns differ because a site that used Django's backend gives kvnode's cache the same `serializer` option, which
 then reads the old bytes. The serializers that come with django-redis need no such option, so their output is converted
@@ -45,7 +46,6 @@ _DECOMPRESSORS: dict[bytes, tuple[str, str, tuple[int, ...]]] = {
 
 A decompressor is given as a tuple of its module name, its class name and its constructor's arguments.
 """
-_PICKLE = re.compile(rb"\x80[\x02-\x05].*\.", re.DOTALL)
 _HERD_MARKER = re.compile(
     rb"(\x80[\x04\x05]\x95.{8}\x8c\x18django_redis\.client\.herd\x94\x8c\x06Marker\x94)\x93\x94\)\x81\x94", re.DOTALL
 )
@@ -55,18 +55,17 @@ _SERIALIZERS = {
     "django_redis.serializers.pickle.PickleSerializer": "pickle",
     "django_redis.serializers.json.JSONSerializer": "json",
     "django_redis.serializers.msgpack.MSGPackSerializer": "msgpack",
-    **{name: name for name in ("pickle", "json", "msgpack", "custom")},
+    **{name: name for name in ("pickle", "json", "msgpack", "custom", "custom-int")},
 }
-_GUESS = "; this is a guess, which can change the values of a site's own serializer, so name it with --serializer"
 
 
 def serializer_format(name: str) -> str:
-    """Return the format of the serializer `name`: "pickle", "json", "msgpack" or "custom".
+    """Return the format of the serializer `name`: "pickle", "json", "msgpack", "custom" or "custom-int".
 
     `name` must be one of these words or the dotted path of a class. Raises ValueError otherwise.
     """
     if name not in _SERIALIZERS and not re.fullmatch(r"\w+(\.\w+)+", name):
-        raise ValueError(f"{name!r:.80} is not pickle, json, msgpack, custom or the dotted path of a class")
+        raise ValueError(f"{name!r:.80} is not pickle, json, msgpack, custom, custom-int or the dotted path of a class")
     return _SERIALIZERS.get(name, "custom")
 
 
@@ -75,18 +74,17 @@ def convert(
 ) -> tuple[str, bytes | RawJson]:
     """Convert a Django cache entry from Redis to a key and value for kvnode. Raises InvalidRequest.
 
-    `backend` names the cache backend that wrote the entry: "django" or "django-redis". `serializer` is "pickle",
-    "json", "msgpack" or "custom". If it is None, the format of each value is guessed.
+    `backend` names the cache backend that wrote the entry: "django" or "django-redis". `serializer` is a result of
+    `serializer_format`, and None means "pickle".
     """
+    serializer = serializer or "pickle"
     key = fit_key(DJANGO_NAMESPACE + key)
     # django-redis never passes an integer to its serializer. As JSON, the nodes can increment it.
-    if _INTEGER.fullmatch(data) and (backend == "django-redis" or serializer in ("pickle", "json")):
+    if _INTEGER.fullmatch(data) and (backend == "django-redis" or serializer in ("pickle", "json", "custom-int")):
         return key, RawJson(data.decode())
     if backend == "django-redis":
         data = _without_herd_marker(_decompressed(data, bytes_max))
-    if serializer is None:
-        return key, _guessed(data, backend, note)
-    if serializer == "custom" or (backend, serializer) == ("django", "msgpack"):
+    if serializer in ("custom", "custom-int") or (backend, serializer) == ("django", "msgpack"):
         note("the values keep their serializer's bytes; give kvnode's cache the same serializer option")
         return key, data
     if serializer == "pickle":
@@ -101,26 +99,10 @@ def convert(
             return key, (data if backend == "django" else pickled)
     elif pickled := _repickled(data, msgpack.loads):
         return key, pickled
-    raise InvalidRequest(f"the value is not in the format {serializer}; check --serializer and --convert")
-
-
-def _guessed(data: bytes, backend: str, note: Callable[[str], None]) -> bytes | RawJson:
-    if _PICKLE.fullmatch(data):
-        return data
-    if text := checked_json(data):
-        note(f"some values look like integers or JSON, and are stored as JSON{_GUESS}")
-        return text
-    if backend == "django":
-        note(
-            "some values are neither pickles nor JSON and keep their bytes; pass --serializer custom and give kvnode's"
-            " cache the same serializer option, or pass --convert django-redis if that package wrote them"
-        )
-        return data
-    if pickled := _repickled(data, json.loads) or _repickled(data, msgpack.loads):
-        note(f"some values look like MessagePack or non-standard JSON, and are stored as pickles{_GUESS}")
-        return pickled
-    note("some values have an unknown format and keep their bytes; give kvnode's cache a serializer that reads them")
-    return data
+    raise InvalidRequest(
+        f"the value is not in the format {serializer}; name the old cache's serializer with --serializer, and check"
+        " --convert"
+    )
 
 
 def _repickled(data: bytes, loads: Callable[[bytes], object]) -> bytes | None:

@@ -60,7 +60,7 @@ class ReadOptions(NamedTuple):
     convert: str | None = None
     """The Django cache backend that wrote the Redis keys: "django" or "django-redis"."""
     serializer: str | None = None
-    """The format in which a Django cache wrote its values to Redis: "pickle", "json", "msgpack" or "custom"."""
+    """The format in which a Django cache wrote its values to Redis, such as "json". None means "pickle"."""
 
 
 class Input(NamedTuple):
@@ -77,14 +77,8 @@ class Input(NamedTuple):
 
     Call it before taking each entry. It returns an awaitable if the entry has not arrived yet, and otherwise None.
     """
-    doubts: Sequence[str] = ()
-    """Warnings that this input might be incomplete, for example because it comes from a Redis replica.
-
-    They describe only a risk. Entries that are known to be missing are reported by `gaps`. The list can grow until
-    `entries` is exhausted.
-    """
     gaps: Callable[[], Sequence[str]] = tuple
-    """Returns a message for each kind of data that is known to be missing. Call it after parsing all entries."""
+    """Returns a message for each sign that the input is only a part of the data. Call it after parsing all entries."""
     advise_on_repeats: Callable[[], str] | None = None
     """Returns the advice for a repeated key, or "". It is None if the format lets the last value of a key win."""
     is_blank: bool = False

@@ -168,8 +168,8 @@ class RedisServer:
                 raise error
         return replies
 
-    def doubts(self) -> list[str]:
-        """Return warnings that this server may lack some data, for example because it is a replica."""
+    def gaps(self) -> list[str]:
+        """Return the reasons why this server cannot vouch for all the data, for example because it is a replica."""
         found = []
         if "run_id" not in self.info:
             found.append(

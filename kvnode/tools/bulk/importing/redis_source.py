@@ -149,7 +149,6 @@ class RedisSource:
         self._note = cache(note)
         self._numbers = count(1)
         self._server = RedisServer(url, retry_s, self._note)
-        self._doubts: list[str] = []
         self._gaps: list[str] = []
         self.name = self._server.name
         self.count = self._server.size if options.match is None else 0
@@ -157,8 +156,8 @@ class RedisSource:
         self._note_omissions(self._server.info)
 
     def _note_omissions(self, info: dict[str, Any]) -> None:
-        for doubt in self._server.doubts():
-            self._note(doubt)
+        for gap in self._server.gaps():
+            self._note(gap)
         if others := [name[2:] for name in info if re.fullmatch(r"db\d+", name) and name != f"db{self._server.db}"]:
             self._note(f"other databases have keys, which are not imported: {', '.join(others)}")
         keyspace = info.get(f"db{self._server.db}", {})
@@ -185,9 +184,7 @@ class RedisSource:
         values = f"entries of {options.convert}" if options.convert else f"strings as {options.kind or 'bytes'}"
         keys = "all keys" if options.match is None else f"the keys that match {options.match!r:.80}"
         description = f"a Redis database: {keys}, {values}"
-        return Input(
-            buffer.entries(), "redis", description, pending=buffer.pending, doubts=self._doubts, gaps=self._gaps.copy
-        )
+        return Input(buffer.entries(), "redis", description, pending=buffer.pending, gaps=self._gaps.copy)
 
     def _batches(self) -> Iterator[list[Entry]]:
         match = () if self._options.match is None else ("MATCH", os.fsencode(self._options.match))
@@ -202,7 +199,7 @@ class RedisSource:
             yield from self._page(names)
         if not match:
             self._compare_sizes(listed)
-        self._doubts += self._server.doubts()
+        self._gaps += self._server.gaps()
 
     def _compare_sizes(self, listed: int) -> None:
         """Report missing keys if the number `listed` by SCAN is less than Redis's key count (DBSIZE).
