@@ -32,7 +32,8 @@ PROGRAM: Final = 2
 """The level of a group with the processes of one user and one program, at any address."""
 USER: Final = 3
 """The level of the group with all other clients of one user."""
-_GOLDEN: Final = 0.6180339887498949
+GOLDEN: Final = 0.6180339887498949
+"""The fractional parts of its multiples are spread evenly, and never repeat."""
 
 
 class Client(NamedTuple):
@@ -147,7 +148,7 @@ def thin(samples: list[Sample], count: int) -> list[Sample]:
     for sample in samples:
         total += sample.load
     step = total / count
-    point = step * (total * _GOLDEN % 1.0)  # with a fixed first point, the same positions would survive each time
+    point = step * (total * GOLDEN % 1.0)  # with a fixed first point, the same positions would survive each time
     end = 0.0
     kept: list[Sample] = []
     for sample in samples:
@@ -184,13 +185,24 @@ class Period:
         if len(self.tallies) > CLIENTS_MAX:
             self.shrink(CLIENTS_MAX // 2)
 
-    def shrink(self, clients_max: int) -> None:
-        """Keep the `clients_max` busiest processes, and sum the others in groups."""
-        self._keep_busiest(PROCESS, clients_max)
-        self._keep_busiest(HOST, GROUPS_MAX)
-        self._keep_busiest(PROGRAM, GROUPS_MAX)
+    def shrink(self, clients_max: int, peaks: dict[Client, float] | None = None) -> None:
+        """Keep the `clients_max` busiest processes, and sum the others in groups.
 
-    def _keep_busiest(self, level: int, count: int) -> None:
-        loads = {client: tally.load for client, tally in self.tallies.items() if client.level == level}
+        `peaks`, if given, ranks the processes in place of their whole load.
+        """
+        self._keep_busiest(self._loads(PROCESS) if peaks is None else peaks, clients_max)
+        self._keep_busiest(self._loads(HOST), GROUPS_MAX)
+        self._keep_busiest(self._loads(PROGRAM), GROUPS_MAX)
+
+    def holder_of(self, client: Client) -> Client:
+        """Return the client or group whose tally has the calls that were added for `client` before one `shrink`."""
+        while client not in self.tallies and client.level < USER:
+            client = group_of(client)
+        return client
+
+    def _loads(self, level: int) -> dict[Client, float]:
+        return {client: tally.load for client, tally in self.tallies.items() if client.level == level}
+
+    def _keep_busiest(self, loads: dict[Client, float], count: int) -> None:
         for lesser in sorted(loads, key=loads.__getitem__, reverse=True)[count:]:
             self.add(group_of(lesser), self.tallies.pop(lesser))

@@ -45,7 +45,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The p99 latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
-          description: Compare queue time, sync time and peer round-trip times, and run `kvnode hot` to find hot keys.
+          description: Run `kvnode top --since 15m` to see who causes load. Compare queue, sync and round-trip times.
           runbook: docs/how-to/monitor.md#kvnodeslow
       - alert: KvnodeDiskFilling
         expr: >

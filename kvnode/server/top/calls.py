@@ -19,9 +19,7 @@ STATUS: Final = "status"
 _INSTANCE_CHARACTERS_MAX: Final = 16
 _PID_LIMIT: Final = 1 << 32
 _WRITES: Final = frozenset((m.Mutate, m.Write, m.Merge))
-_FOR_ONE_KEY: Final = frozenset(
-    (m.Get, m.SessionGet, m.Mutate, m.Write, m.Merge, m.GetTimestamp, m.GetQuorumTimestamp, m.Explain)
-)
+_FOR_ONE_KEY: Final = frozenset((m.Get, m.SessionGet, m.Mutate, m.Write, m.Merge, m.Explain))
 _BACKUP: Final = frozenset(
     (m.TakeSnapshot, m.TakeMarkedSnapshot, m.KeepSnapshot, m.ReadSnapshot, m.ListChanges, m.LookUpRows)
 )
@@ -46,16 +44,18 @@ def _printable(text: str) -> str:
     return text if text.isprintable() else "".join([each if each.isprintable() else "?" for each in text])
 
 
-def describe(message: Any, kind: str, turn: int) -> Sample:
+def describe(message: Any, kind: str, position: float) -> Sample:
     """Return a sample, without load, of a request that the node's statistics count as `kind`.
 
-    `turn` selects one of the keys of a `GetMany`.
+    `position`, which is at least 0 and below 1, selects one of the keys of a `GetMany`.
     """
     if type(message) in _FOR_ONE_KEY:
         return _sample(kind, message.name, False)
     if isinstance(message, m.GetMany):
         names = message.names
-        return _sample("get_many", names[turn % len(names)] if names else b"", False)
+        return _sample("get_many", names[int(position * len(names))] if names else b"", False)
+    if isinstance(message, m.GetTimestamp):  # it counts only if it fails, and then no write follows
+        return _sample("eventual put", message.name, False)
     if isinstance(message, m.Scan):
         name = f"{message.store[:NAME_BYTES_MAX]}\0{message.prefix[:NAME_BYTES_MAX]}" if message.store else ""
         return _sample("count" if message.options & m.SCAN_COUNT else "scan", name.encode(), True)

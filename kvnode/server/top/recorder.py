@@ -7,14 +7,15 @@ An ordinary call costs one increment and three comparisons, in `Meter.count`. On
 - Calls that are large, slow or have failed.
 
 Reading the clock for each reply would add about 1% to a get. A call is therefore compared with `now_s`, the latest time
-that the node has read for another purpose. That is at most one tick old, plus the lag of the event loop.
+that the node has read for another purpose. That is at most one tick old, plus the lag of the event loop. A call that is
+recorded anyway reads the clock, because a scan can itself be the cause of that lag.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final, cast
 
-from kvnode.core.client_load import BYTES_PER_LOAD, CALLS_MAX, Call, Client, Sample, Tally
+from kvnode.core.client_load import BYTES_PER_LOAD, CALLS_MAX, GOLDEN, Call, Client, Sample, Tally
 from kvnode.server import messages as m
 from kvnode.server.net.connection import SocketLink
 from kvnode.server.net.meter import LARGE_BYTES, Meter
@@ -103,7 +104,7 @@ class Recorder:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.now_s = 0.0
-        """A recent reading of the monotonic clock. It is set for each admission, timed reply and tick."""
+        """A recent reading of the monotonic clock. It is set for each admission, timed or recorded call, and tick."""
         self.history = History()
         self.users: dict[str, UserTotals] = {}
         self._active: list[_Record] = []
@@ -111,6 +112,7 @@ class Recorder:
         self._due: list[_Record] = []
         """The records that must be collected before the next slot begins."""
         self._slot_ends_s = 0.0
+        self._position = 0.0
 
     def on_rejected(self, link: SocketLink, message: Any, kind: str) -> None:
         """Count a call that was denied or shed before it was admitted."""
@@ -119,7 +121,7 @@ class Recorder:
         record = self._record_of(link)
         record.tally.errors += 1
         if meter.calls >= meter.next_sample:
-            record.add_ordinary(describe(message, kind, meter.calls), value_bytes(message))
+            record.add_ordinary(self._describe(message, kind), value_bytes(message))
 
     def add(
         self,
@@ -138,7 +140,7 @@ class Recorder:
             meter.sent_bytes -= reply_bytes
             return
         record = self._record_of(link)
-        sample = describe(message, kind, meter.calls)
+        sample = self._describe(message, kind)
         size_bytes = value_bytes(message) + reply_bytes
         calls = 1
         page_load = 0.0
@@ -154,10 +156,16 @@ class Recorder:
             record.add_ordinary(sample, size_bytes)
         else:
             record.add_single(sample, calls, size_bytes, page_load)
-        is_slow = self.now_s - started_s > meter.slow_s and sample.kind != WATCH  # a wait for a lock is a watch too
+        self.now_s = self._clock.monotonic_s()
+        took_s = self.now_s - started_s
+        is_slow = took_s > meter.slow_s and sample.kind != WATCH  # a wait for a lock is a watch too
         if (is_slow or size_bytes >= LARGE_BYTES) and sample.kind != STATUS:
-            took_s = self._clock.monotonic_s() - started_s
             record.add_call(Call(sample, self._clock.wall_ms() - int(took_s * 1000), size_bytes, took_s))
+
+    def _describe(self, message: Any, kind: str) -> Sample:
+        # With a counter, a client that repeats a batch could always be sampled by the same key.
+        self._position = (self._position + GOLDEN) % 1.0
+        return describe(message, kind, self._position)
 
     def _record_of(self, link: SocketLink) -> _Record:
         """Return a connection's record. A new one is queued for collection."""

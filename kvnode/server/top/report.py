@@ -15,7 +15,7 @@ LISTED_MAX: Final = 128
 """The most clients in one reply, apart from the groups that sum the others."""
 
 _Minutes = dict[int, list[Tally]]
-"""One client's tallies, by minute since 1970. The current minute has two."""
+"""One client's tallies, by minute since 1970. The current minute has two, and a group may have more."""
 
 
 def report_clients(recorder: Recorder, request: m.ListClients, user: User | None, now_ms: int) -> ClientsReply:
@@ -39,7 +39,12 @@ def report_clients(recorder: Recorder, request: m.ListClients, user: User | None
                 total.add(client, tally)
                 if request.since_ms:
                     minutes[client].setdefault(period.from_ms // MINUTE_MS, []).append(tally)
-    total.shrink(LISTED_MAX)
+    # By its whole load, a client that did its harm in one minute would rank below the steady ones.
+    peaks = {client: max(_loads(own).values()) for client, own in minutes.items() if client.level == PROCESS}
+    total.shrink(LISTED_MAX, peaks if request.since_ms else None)
+    for summed in [client for client in minutes if client not in total.tallies]:
+        for minute, parts in minutes.pop(summed).items():
+            minutes[total.holder_of(summed)].setdefault(minute, []).extend(parts)
     return {
         "since_ms": since_ms,
         "until_ms": until_ms,
@@ -49,8 +54,12 @@ def report_clients(recorder: Recorder, request: m.ListClients, user: User | None
     }
 
 
+def _loads(minutes: _Minutes) -> dict[int, float]:
+    return {minute: sum(part.load for part in parts) for minute, parts in minutes.items()}
+
+
 def _entry(client: Client, tally: Tally, minutes: _Minutes, user: User | None) -> ClientEntry:
-    loads = {minute: round(sum(part.load for part in parts)) for minute, parts in minutes.items()}
+    loads = _loads(minutes)
     # Over an hour, the usual calls of a gateway would outweigh those that made its peak.
     at_peak = minutes[max(loads, key=loads.__getitem__)] if loads else [tally]
     samples = thin([sample for part in at_peak for sample in part.samples], SAMPLES_MAX // 2)
@@ -66,7 +75,7 @@ def _entry(client: Client, tally: Tally, minutes: _Minutes, user: User | None) -
         "received_bytes": tally.received_bytes,
         "sent_bytes": tally.sent_bytes,
         "load": tally.load,
-        "minutes": list(loads.items()),
+        "minutes": [(minute, round(load)) for minute, load in loads.items()],
         "samples": [(_subject(sample, user), sample.load) for sample in samples],
         "slowest": [_call(call, user) for call in tally.slowest],
         "largest": [_call(call, user) for call in tally.largest],

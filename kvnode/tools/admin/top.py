@@ -79,9 +79,13 @@ def join(
     """Return the report with `limit` clients, and half as many slow and large calls. `replies` must not be empty."""
     until_ms = max(reply["until_ms"] for reply in replies.values())
     since_ms = min(until_ms, *(reply["since_ms"] for reply in replies.values()))
-    seconds = max(1.0, (until_ms - since_ms) / 1000)
+    seconds = _seconds(since_ms, until_ms)
+    # The nodes' last seconds differ if one has not begun its next slot, has been paused, or has a wrong clock.
+    node_seconds = {
+        node: seconds if span else _seconds(reply["since_ms"], reply["until_ms"]) for node, reply in replies.items()
+    }
     clients = _by_client(replies)
-    rows = [_row(parts, seconds, rename) for parts in clients]
+    rows = [_row(parts, node_seconds, rename) for parts in clients]
     rows.sort(key=lambda row: -row["load"])
     calls_max = (limit + 1) // 2
     report = {
@@ -115,6 +119,10 @@ def with_fewer_rows(report: Report, limit: int, calls_max: int) -> Report:
     }
 
 
+def _seconds(since_ms: int, until_ms: int) -> float:
+    return max(1.0, (until_ms - since_ms) / 1000)
+
+
 def _by_client(replies: Mapping[str, ClientsReply]) -> list[list[_Part]]:
     clients: defaultdict[tuple[object, ...], list[_Part]] = defaultdict(list)
     for node, reply in sorted(replies.items()):
@@ -138,12 +146,12 @@ def _who(parts: Sequence[_Part]) -> Report:
     }
 
 
-def _row(parts: Sequence[_Part], seconds: float, rename: Rename) -> Report:
+def _row(parts: Sequence[_Part], seconds: Mapping[str, float], rename: Rename) -> Report:
     entries = [part.entry for part in parts]
-    calls = sum(entry["calls"] for entry in entries)
-    received_bytes = sum(entry["received_bytes"] for entry in entries)
-    sent_bytes = sum(entry["sent_bytes"] for entry in entries)
-    load = sum(entry["load"] for entry in entries) / seconds
+    calls_per_s = sum(entry["calls"] / seconds[node] for node, entry in parts)
+    received_per_s = sum(entry["received_bytes"] / seconds[node] for node, entry in parts)
+    sent_per_s = sum(entry["sent_bytes"] / seconds[node] for node, entry in parts)
+    load = sum(entry["load"] / seconds[node] for node, entry in parts)
     minutes = _sums(pair for entry in entries for pair in entry["minutes"])
     peak = max(minutes, key=minutes.__getitem__, default=None)
     if peak is not None:  # an average over an hour would hide a client that did its harm in one minute
@@ -153,11 +161,11 @@ def _row(parts: Sequence[_Part], seconds: float, rename: Rename) -> Report:
         **_who(parts),
         "load": round(load, 1),
         "peak_at": None if peak is None else _iso(peak * MINUTE_MS),
-        "calls": calls,
-        "calls_per_s": round(calls / seconds, 1),
-        "bytes_per_s": round((received_bytes + sent_bytes) / seconds),
-        "request_bytes_per_s": round(received_bytes / seconds),
-        "reply_bytes_per_s": round(sent_bytes / seconds),
+        "calls": sum(entry["calls"] for entry in entries),
+        "calls_per_s": round(calls_per_s, 1),
+        "bytes_per_s": round(received_per_s + sent_per_s),
+        "request_bytes_per_s": round(received_per_s),
+        "reply_bytes_per_s": round(sent_per_s),
         "errors": sum(entry["errors"] for entry in entries),
         **_subject_fields(main_subject(samples)),
         "nodes": sorted({part.node for part in parts}),

@@ -11,6 +11,7 @@ from support.world_time import Scheduler, WorldClock
 
 from kvclient.wire.handshake import PROGRAM_CHARACTERS_MAX
 from kvclient.wire.top import HISTORY_MINUTES, MINUTE_MS, ClientsReply
+from kvclient.wire.values import NO_VERSION
 from kvnode.config import Limits
 from kvnode.core.acl import User, make_user
 from kvnode.core.client_load import CLIENTS_MAX, GROUPS_MAX, PROCESS, SAMPLES_MAX, Client, Sample, Tally, thin
@@ -19,7 +20,7 @@ from kvnode.server.net.connection import SocketLink
 from kvnode.server.top.calls import NAME_BYTES_MAX
 from kvnode.server.top.history import MINUTE_CLIENTS_MAX, History
 from kvnode.server.top.recorder import METERS_PER_TICK, Recorder
-from kvnode.server.top.report import report_clients
+from kvnode.server.top.report import LISTED_MAX, report_clients
 
 ADMIN = make_user("admin", [("admin", "", "")])
 SHOP = make_user("shop", [("write", "default", "cart/")])
@@ -144,6 +145,52 @@ async def test_the_samples_of_a_longer_period_are_those_of_the_clients_busiest_m
     (entry,) = node.report()["clients"]
     assert [subject[2] for subject, _ in entry["samples"]] == ["hot"]
     assert [load for _, load in entry["minutes"]] == [10, 15, 10, 10]
+
+
+async def test_a_burst_of_one_minute_is_listed_among_more_steady_clients_than_fit_a_reply() -> None:
+    node = Node()
+    history = node.recorder.history
+    steady = [client for client, _ in distinct_clients(3 * MINUTE_CLIENTS_MAX)]
+    assert len(steady) > LISTED_MAX
+    for minute in range(10):  # each steady client is among the busiest of three minutes, and has 30 calls in all
+        busy = dict.fromkeys(steady[minute % 3 :: 3], 10) if minute else {steady[0]._replace(program="burst.py"): 25}
+        for client, calls in busy.items():
+            tally = Tally()
+            tally.calls = calls
+            history.add(client, tally)
+        history.begin_slot(node.clock.wall_ms() + (minute + 1) * MINUTE_MS)
+    clients = node.report()["clients"]
+    assert [entry["calls"] for entry in clients if entry["program"] == "burst.py" and not entry["is_group"]] == [25]
+    assert all(sum(load for _, load in entry["minutes"]) == entry["calls"] for entry in clients), "also in a group"
+
+
+async def test_a_scan_that_blocks_the_event_loop_is_slow() -> None:
+    node = Node()
+    link = node.connect()
+    started_s = node.recorder.now_s = node.clock.monotonic_s() - 0.3  # the node has not read its clock since then
+    link.meter.count(False, 20, 0.0)
+    scan = m.Scan(1, "default", "order/", [0], "", 100, m.SCAN_COUNT)
+    node.recorder.add(link, scan, m.Counted(1, 5, 1, ""), "scan", started_s, 20, False)
+    (entry,) = node.report()["clients"]
+    assert [call["took_s"] for call in entry["slowest"]] == [pytest.approx(0.3)]
+
+
+async def test_a_repeated_batch_is_not_always_sampled_by_the_same_key() -> None:
+    node = Node()
+    link = node.connect()
+    get = m.GetMany(1, [b"default\0user/%d" % number for number in range(10)], 0, 1, 1000)
+    for _ in range(20):
+        link.meter.count(False, 100, 0.0)
+        node.recorder.add(link, get, m.ItemsReply(1, [b""] * 10), "status", node.clock.monotonic_s(), 100, False)
+    (entry,) = node.report()["clients"]
+    assert len({subject[2] for subject, _ in entry["samples"]}) == 10
+
+
+async def test_a_denied_request_for_a_stamp_is_shown_as_its_write() -> None:
+    node = Node()
+    node.recorder.on_rejected(node.connect(SHOP), m.GetTimestamp(1, b"default\0salary", 1000, NO_VERSION), "status")
+    (entry,) = node.report(ADMIN)["clients"]
+    assert entry["samples"][0][0] == ("eventual put", "default", "salary", False)
 
 
 @pytest.mark.slow

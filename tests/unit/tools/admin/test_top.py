@@ -46,6 +46,21 @@ def test_a_burst_of_one_minute_outranks_a_steady_client_with_more_calls() -> Non
     assert rows[0]["peak_at"] == "1970-01-01T17:00:00Z"
 
 
+@pytest.mark.parametrize(
+    ("since_ms", "until_ms"),
+    [(60_000, 70_000), (20_000, 70_000), (665_000, 670_000)],
+    ids=["late tick", "pause", "clock ahead"],
+)
+def test_a_rate_of_the_last_seconds_does_not_depend_on_another_nodes_period(since_ms: int, until_ms: int) -> None:
+    common = {"first_ms": 0, "only_user": ""}
+    replies: dict[str, Any] = {
+        "n1": {**common, "since_ms": 65_000, "until_ms": 70_000, "clients": [entry(1, 500, minutes=[])]},
+        "n2": {**common, "since_ms": since_ms, "until_ms": until_ms, "clients": []},
+    }
+    (row,) = top.join(replies, {}, None, 10)["clients"]
+    assert (row["calls_per_s"], row["load"]) == (100, 100)
+
+
 def test_the_clients_with_the_most_bytes_and_errors_are_shown_however_low_their_load() -> None:
     busy = [entry(pid, 6000) for pid in range(1, 21)]
     report = joined([*busy, entry(30, errors=5), entry(40, sent_bytes=36_000)], limit=4)
