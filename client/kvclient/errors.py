@@ -165,9 +165,8 @@ class AccessDenied(KvError):
 class NotConnected(KvError):
     """No usable node could be reached. The operation was not applied.
 
-    `retryable` is False if the client is closed, or if its first connection has failed at every address for a reason
-    that waiting does not cure: rejected credentials, a wrong CA, a peer that is not a node of this cluster, or nodes
-    that are too old for this client. If a lazy client cannot connect for a call with an `operation_id`, the `outcome`
+    This includes a closed client, a peer that is not a node of this cluster, and nodes that are too old for this
+    client; `retryable` is then False. If a lazy client cannot connect for a call with an `operation_id`, the `outcome`
     is "unknown", because an earlier call may have applied that id.
 
     Attributes:

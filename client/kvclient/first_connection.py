@@ -115,14 +115,14 @@ class FirstConnection(Generic[Client]):
         error = None if attempt.cancelled() else attempt.exception()
         if self.client is not None or self._is_closed or attempt is not self._attempt:
             return
-        if isinstance(error, NotConnected) and error.retryable and self._outage.fail_fast_after_s < inf:
+        if isinstance(error, NotConnected) and self._outage.fail_fast_after_s < inf:
             self._timer = attempt.get_loop().call_later(RETRY_S * (1 + runtime.fraction()), self._start, inf)
         else:
             self._outage.end()  # nothing retries, so the next call must get an attempt
 
 
 async def wait_for_first_connection(connect: Callable[[], Awaitable[Client]]) -> Client:
-    """Repeat `connect` for as long as no node can be reached, unless the client is closed or is refused."""
+    """Repeat `connect` for as long as no node can be reached, unless the client is closed."""
     is_reported = False
     while True:
         try:

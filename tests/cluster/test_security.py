@@ -288,9 +288,8 @@ def test_a_user_can_do_exactly_what_the_access_rules_allow(guarded: RealCluster)
 def test_a_client_without_valid_credentials_gets_a_helpful_error(
     guarded: RealCluster, how: Callable[[Config], dict[str, str]], why: str
 ) -> None:
-    with pytest.raises(kvclient.NotConnected, match=why) as caught:
+    with pytest.raises(kvclient.NotConnected, match=why):
         kvclient.sync.connect(guarded.addresses, connect_timeout=20, **how(guarded.config))
-    assert not caught.value.retryable
 
 
 def test_a_client_sends_its_token_only_to_a_node(guarded: RealCluster) -> None:

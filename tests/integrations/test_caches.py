@@ -206,16 +206,6 @@ def test_a_full_store_is_an_error_unless_exceptions_are_ignored(url: str, monkey
     assert KvnodeCache(url, {"OPTIONS": {"IGNORE_EXCEPTIONS": True}}).set("a", 1) is None
 
 
-def test_django_can_ignore_a_cluster_that_refuses_the_client(url: str) -> None:
-    from kvclient.integrations.django import KvnodeCache
-
-    other = url + "/refused?cluster=other"
-    with pytest.raises(kvclient.NotConnected, match="not 'other'") as caught:
-        KvnodeCache(other, {}).get("a")
-    assert not caught.value.retryable
-    assert KvnodeCache(other, {"OPTIONS": {"IGNORE_EXCEPTIONS": True}}).get("a", "missed") == "missed"
-
-
 def test_a_refused_add_and_a_rejected_hit_are_not_errors_in_traces(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     require("limits", "opentelemetry.sdk")
     import limits

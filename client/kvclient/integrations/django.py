@@ -14,7 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from kvclient import runtime
-from kvclient.errors import KvError, NotConnected, OperationRefused, StoreFull
+from kvclient.errors import KvError, OperationRefused, StoreFull
 from kvclient.integrations._common import (
     DJANGO_NAMESPACE,
     check_option_names,
@@ -56,7 +56,7 @@ def _in_outage(
             try:
                 return method(self, *arguments, **options)
             except KvError as error:
-                if not (self.ignores_outages and (is_outage(error) or isinstance(error, NotConnected | StoreFull))):
+                if not (self.ignores_outages and (is_outage(error) or isinstance(error, StoreFull))):
                     raise
                 if runtime.monotonic_s() >= _logged_at_s + LOG_INTERVAL_S:
                     _logged_at_s = runtime.monotonic_s()

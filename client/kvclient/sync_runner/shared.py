@@ -53,7 +53,7 @@ class Shared:
         return thread
 
     def wait_for_cluster(self) -> None:
-        """Return once this process has connected, however long that takes. Raises NotConnected unless retryable."""
+        """Return once this process has connected, however long that takes. Raises NotConnected after `close`."""
         thread = self._threads.get(os.getpid()) or self._begin(os.getpid())
         thread.run(wait_for_first_connection(lambda: thread.connection.get(inf)))
 

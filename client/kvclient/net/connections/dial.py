@@ -23,8 +23,8 @@ async def dial(
 
     The name lookup and the connection may each take `timeout_s`. Raises NotConnected with the reason. Its `retryable`
     is True if the failure may be temporary. Its cause is AccessDenied if the node has rejected the credentials,
-    TlsError if either side has rejected the other's TLS, and UnknownHost if the name does not exist. That last failure
-    is retryable, because a container's name exists only while the container runs.
+    TlsError if either side has rejected the other's TLS, and UnknownHost if the name does not exist. The last two
+    are retryable, because a certificate may be about to be replaced, and a container's name exists only while it runs.
     """
     try:
         hosts = await resolve(address.host, timeout_s)
@@ -63,11 +63,10 @@ async def handshake(
             succeeded = True
             return link
         unusable = NotConnected(f"{address} is not a usable node: {link.lost.result()}")
-        tls_error = link.error if isinstance(link.error, TlsError) else None
-        unusable.retryable = not (link.is_refused or tls_error)
+        unusable.retryable = not link.is_refused
         if link.goodbye_code == codes.DENIED:
             raise unusable from AccessDenied(str(unusable))
-        raise unusable from tls_error
+        raise unusable from (link.error if isinstance(link.error, TlsError) else None)
     except ConfigError as error:  # a certificate file may be in the middle of being replaced
         raise NotConnected(str(error)) from error
     except TimeoutError as error:

@@ -233,7 +233,7 @@ def _raise_if_denied(error: NotConnected) -> None:
 def _raise_if_misconfigured(error: NotConnected) -> None:
     if isinstance(error.__cause__, TlsError):
         wrong = "its CA and its certificate, such as KVNODE_CA"
-    elif isinstance(error.__cause__, UnknownHost) or not error.retryable:
+    elif isinstance(error.__cause__, UnknownHost | NotConnected):
         wrong = "the addresses"
     else:
         return

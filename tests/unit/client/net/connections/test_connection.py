@@ -6,15 +6,16 @@ import asyncio
 import gc
 import logging
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 from support.scripted_cluster import with_w_1
 from unit.name_server import name_server
 
 import kvclient
+from kvclient import first_connection
 from kvclient.net.addressing.addresses import Address
 from kvclient.net.connections import connection, liveness
+from kvclient.net.routing import pool
 from kvclient.ops.watches import watch
 from kvclient.wire import codes, frames
 from kvclient.wire.handshake import MIN_RELEASE, MIN_VERSION, VERSION
@@ -63,53 +64,24 @@ def framed(message: Any) -> bytes:
 )
 async def test_a_server_that_is_not_a_node_raises_not_connected_with_the_reason(greeting: bytes, reason: str) -> None:
     server = await fake_server(greeting)
-    with pytest.raises(
-        kvclient.NotConnected, match=f"127.0.0.1:{get_port(server)} is not a usable node: .*{reason}"
-    ) as caught:
+    with pytest.raises(kvclient.NotConnected, match=f"127.0.0.1:{get_port(server)} is not a usable node: .*{reason}"):
         await kvclient.connect(f"127.0.0.1:{get_port(server)}")
     server.close()
-    assert not caught.value.retryable
 
 
-@pytest.mark.parametrize(
-    ("refusals", "is_retryable"),
-    [
-        ([codes.DENIED, codes.WRONG_CLUSTER], False),
-        ([codes.DENIED, codes.NOT_CONNECTED], True),
-        ([codes.OVERLOADED], True),
-    ],
-)
-async def test_a_failed_connect_is_retryable_if_any_address_may_yet_admit_the_client(
-    refusals: list[str], is_retryable: bool
+@pytest.mark.parametrize("code", [codes.DENIED, codes.PROTOCOL_ERROR])
+async def test_a_watch_waits_for_a_cluster_that_refuses_its_first_connection_for_a_while(
+    cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch, code: str
 ) -> None:
-    servers = [await fake_server(framed(m.Goodbye(code, "no"))) for code in refusals]
-    with pytest.raises(kvclient.NotConnected) as caught:
-        await kvclient.connect([f"127.0.0.1:{get_port(server)}" for server in servers]).once()
-    for server in servers:
-        server.close()
-    assert caught.value.retryable == is_retryable
-
-
-async def test_a_refusal_of_a_lazy_client_does_not_turn_into_an_outage() -> None:
-    server = await fake_server(framed(m.Goodbye(codes.DENIED, "no user has this token")))
-    async with kvclient.connect(f"127.0.0.1:{get_port(server)}", lazy=True, fail_fast_after=60) as kv:
-        with pytest.raises(kvclient.NotConnected):
-            await kv.get("k")
-        loop = asyncio.get_running_loop()
-        with (
-            patch.object(loop, "time", lambda now=loop.time: now() + 61),
-            pytest.raises(kvclient.NotConnected) as caught,
-        ):
-            await kv.get("k")
-    server.close()
-    assert not caught.value.retryable
-
-
-async def test_a_watch_does_not_wait_for_a_cluster_that_denies_its_first_connection() -> None:
-    server = await fake_server(framed(m.Goodbye(codes.DENIED, "no user has this token")))
-    async with asyncio.timeout(10), kvclient.connect(f"127.0.0.1:{get_port(server)}", lazy=True) as kv:
-        with pytest.raises(kvclient.NotConnected, match="no user has this token"):
-            await anext(kv.watch("k", wait_for_cluster=True))
+    """A node may have yet to reload a new token, or may have given up on the handshake of a client that was paused."""
+    await kv.put("k", 1)
+    server = await fake_server(framed(m.Goodbye(code, "not now")))
+    detours = [Address("127.0.0.1", get_port(server))]
+    dial = pool.dial
+    monkeypatch.setattr(pool, "dial", lambda address, *rest: dial(detours.pop() if detours else address, *rest))
+    monkeypatch.setattr(first_connection, "RETRY_S", 0.001)
+    async with kvclient.connect(cluster.nodes[0].address, lazy=True, consistency="strong") as lazy:
+        assert (await anext(lazy.watch("k", wait_for_cluster=True))).value == 1
     server.close()
 
 

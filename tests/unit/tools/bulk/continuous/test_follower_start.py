@@ -19,7 +19,10 @@ from unit.tools.bulk.backup.test_backup import running
 
 import kvclient
 from kvclient import ConfigError
+from kvclient.net.addressing.addresses import parse_seeds
+from kvclient.net.addressing.credentials import Credentials
 from kvclient.net.addressing.tls import make_context
+from kvclient.net.connections.dial import dial
 from kvnode.config import Config, local
 from kvnode.local.plan import free_ports
 from kvnode.server.security import certificates
@@ -89,6 +92,15 @@ async def test_it_stops_at_its_start_unless_waiting_may_help(
     async with addresses_of(kinds, secured(tmp_path / "own")) as addresses:
         with pytest.raises(error, match=message):
             await follow(tmp_path / "shop.db", lambda _: kvclient.connect(addresses, **options).once())
+
+
+async def test_a_program_waits_for_a_certificate_that_is_being_replaced(tmp_path: Path) -> None:
+    """Unlike the follower, `connect` tries again until its timeout if the failure is retryable."""
+    own, other = secured(tmp_path / "own"), secured(tmp_path / "other")
+    async with addresses_of(["node"], own) as addresses:
+        with pytest.raises(kvclient.NotConnected, match="failed verification") as caught:
+            await dial(parse_seeds(addresses).addresses[0], "", Credentials(ca=str(other.ca)), 5.0, lambda: None)
+    assert caught.value.retryable
 
 
 async def test_it_waits_at_its_start_for_name_servers_that_are_down(
