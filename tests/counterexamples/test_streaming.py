@@ -337,6 +337,39 @@ def an_old_row_does_not_come_back_to_a_partition_that_was_once_emptied() -> None
         claim(shows_nothing(finished(world, world.get("k", b))), "a deleted value came back")
 
 
+@pytest.mark.reaches("dropped-row-looked-up")
+def a_late_commit_does_not_bring_back_a_dropped_row() -> None:
+    """The coordinator loses the key, and learns that its proposal was chosen while the row's removal is still queued.
+
+    The key is then deleted and purged, and the coordinator becomes its replica again.
+    """
+    world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60))
+    world.exchange(c, d, a, b, c, d)
+    settle(world)
+    votes = catch(world, m.Accepted, target=c)
+    call = world.put("k", b"new", c)
+    world.run()
+    assert call.reply is None
+    world.finish_change(a, b, d)
+    registers = world.hosts[c].node.registers
+    world.hold_disk(c)
+    world.adopt(world.membership, c)
+    while registers.peek(world.row_key("k")) is not None:
+        step_disk(world, c)
+    votes.release()
+    world.run()
+    world.release_disk(c)
+    applied(world, call)
+    applied(world, world.delete("k", a))
+    world.run(300.0)
+    assert all(removed_at(world, index) for index in (a, b, d))
+    world.exchange(d, c, a, b, c, d)
+    world.end()
+    assert not world.membership.is_joint
+    with isolated(world, a):
+        claim(shows_nothing(finished(world, world.get("k", b))), "a deleted value came back")
+
+
 def nothing_is_purged_while_a_ring_is_joint() -> None:
     """J7: the joining node has received the old value, and misses its deletion."""
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60))
@@ -507,6 +540,7 @@ CASES = [
     Case("R42", streamed_data_counts_only_once_it_is_durable, mutants.streamed_data_counts_before_sync),
     Case("R42", an_old_row_does_not_come_back, mutants.returning_replica_keeps_old_rows),
     Case("R42", an_old_row_does_not_come_back_to_a_partition_that_was_once_emptied, mutants.emptied_stays_empty),
+    Case("R42", a_late_commit_does_not_bring_back_a_dropped_row, mutants.dropped_row_is_read_until_its_removal),
     Case("R42", nothing_is_purged_while_a_ring_is_joint, mutants.purge_runs_during_joint_ring),
     Case("R42", a_new_replica_ends_a_purge, mutants.settled_tombstones_are_never_anchored_again),
     Case("R35", the_last_copy_of_a_tombstone_is_purged, mutants.only_the_primary_finishes_a_purge),

@@ -36,18 +36,6 @@ def digest_survives_a_drop(patch: Patcher) -> None:
     _keep_in(patch, "drop")
 
 
-def digest_is_cached_during_a_drop(patch: Patcher) -> None:
-    """Keep the digest of a dropped row that is read before its removal reaches the disk."""
-    drop = Registers.drop
-
-    def mutated(registers: Registers, *arguments: Any) -> None:
-        drop(registers, *arguments)
-        registers._unwritten_drops = 0
-
-    patch.setattr(Registers, "drop", mutated)
-    patch.setattr(Registers, "_on_drop_written", lambda registers: None)
-
-
 def digest_misses_a_new_floor(patch: Patcher) -> None:
     """Reply with a cached digest as it is, whatever has been purged since."""
     patch.setattr(register_cache, "digest_with_floor", lambda digest, floor: digest)

@@ -313,6 +313,17 @@ def emptied_stays_empty(patch: Patcher) -> None:
     patch.setattr(Streaming, "on_epoch", mutated)
 
 
+def dropped_row_is_read_until_its_removal(patch: Patcher) -> None:
+    """A node caches a dropped row, or its digest, from a disk on which the removal is still queued."""
+    drop = Registers.drop
+
+    def mutated(registers: Registers, *arguments: Any) -> None:
+        drop(registers, *arguments)
+        registers._unwritten_drops.clear()
+
+    patch.setattr(Registers, "drop", mutated)
+
+
 def kept_write_is_removed_and_written_again(patch: Patcher) -> None:
     """A returning replica removes an old row, and stores its eventual write in a second step."""
     drop = Registers.drop

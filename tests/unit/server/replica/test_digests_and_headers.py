@@ -23,6 +23,7 @@ from kvnode.server.replica.scan_cache import ScanCache
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.memory import MemoryEngine
 from scripts.harness.simulator.mutants import digests, headers
+from scripts.harness.simulator.mutants.membership import dropped_row_is_read_until_its_removal
 from scripts.harness.simulator.shortcut_check import ShortcutCheck
 from scripts.harness.simulator.violation import Violation
 
@@ -175,7 +176,7 @@ test_rule_holds, test_mutant_breaks_it = both_ways(
         Case("R251", a_key_is_written_and_evicted, digests.digest_survives_a_write),
         Case("R251", repair_inserts_a_key, digests.digest_survives_bulk_repair),
         Case("R251", a_change_of_the_ring_drops_a_key, digests.digest_survives_a_drop),
-        Case("R251", a_change_of_the_ring_drops_a_key, digests.digest_is_cached_during_a_drop),
+        Case("R251", a_change_of_the_ring_drops_a_key, dropped_row_is_read_until_its_removal),
         Case("R251", another_key_of_the_partition_is_purged, digests.digest_misses_a_new_floor),
         Case("R252", a_key_is_written_and_evicted, headers.header_survives_a_write),
         Case("R252", a_key_is_written_and_evicted, headers.header_shows_an_unsynced_write),
