@@ -29,6 +29,7 @@ from kvnode.testing.history.history import History
 from kvnode.testing.history.internal import begin_final_reads, choose_cluster, recording_of, set_zero
 from kvnode.testing.history.recording.journal import Journal
 from kvnode.testing.history.report import HistoryReport
+from kvnode.tools.admin import output
 from kvnode.tools.chaos import gateway
 from kvnode.tools.chaos.program import POLL_S, Program
 from kvnode.tools.chaos.ticker import Ticker
@@ -132,8 +133,10 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
                 runs = _Runs(plan, interrupted, timer, ticker, journal, log)
                 runs.supervise({**os.environ, **variables, "KVNODE_URL": url}, heal)
                 untested = {} if calls is None else calls.untested()
-            read_recorded_keys(history, url)
-    report = history.check(exempt=plan.exempt)
+            with output.step("reading the recorded keys"):
+                read_recorded_keys(history, url)
+    with output.step("checking the calls"):
+        report = history.check(exempt=plan.exempt)
     return Outcome(report, runs.exit_codes, runs.failed_run_ns, runs.ended_after_signal, untested)
 
 

@@ -6,7 +6,7 @@ The command imports this module only when it runs, so that other commands start 
 from __future__ import annotations
 
 import shutil
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, TYPE_CHECKING, NamedTuple
@@ -98,7 +98,7 @@ def _from_backup(request: Request) -> Report | PartReport:
             return _preview(request, file, summary, part)
         if request.selection is None:
             done = cluster.run(lambda kv: restore_part(kv, cluster.target, job, file, summary, part), is_bulk=True)
-            return _with_newer_keys(cluster, done, sorted_part(file, part.store, part.prefix))
+            return _with_newer_keys(cluster, done, file)
         with sorted_part(file, part.store, part.prefix) as saved:
             with importer.opened(request.selection) as lines:
                 differences.select(request.selection, lines, saved, part.destination)
@@ -106,22 +106,20 @@ def _from_backup(request: Request) -> Report | PartReport:
 
 
 def _restore_selected(request: Request, saved: SortedPart, summary: Summary, part: Part) -> PartReport:
+    """Restore the keys of `--only`. Their preview has counted the newer keys, so the store is not scanned again."""
     cluster, job, *_ = request
-    done = cluster.run(lambda kv: restore_selected(kv, cluster.target, job, saved, summary, part), is_bulk=True)
-    return _with_newer_keys(cluster, done, nullcontext(saved))
+    return cluster.run(lambda kv: restore_selected(kv, cluster.target, job, saved, summary, part), is_bulk=True)
 
 
-def _with_newer_keys(
-    cluster: ClusterOptions, done: PartReport, sorting: AbstractContextManager[SortedPart]
-) -> PartReport:
-    """Return the report of a partial restore, with the number of live keys that the backup lacks.
+def _with_newer_keys(cluster: ClusterOptions, done: PartReport, file: IO[bytes]) -> PartReport:
+    """Return the report of a partial restore, with the number of live keys that the backup in `file` lacks.
 
     The sort runs before the command connects again, because it would keep a client from answering its heartbeats.
     """
     if not done.run.is_complete:
         return done
     try:
-        with sorting as saved:
+        with sorted_part(file, done.part.store, done.part.prefix) as saved:
             cluster.run(lambda kv: count_newer_keys(kv, saved, done), is_bulk=True)
     except KvError as error:  # the restore itself has succeeded
         notice(f"warning: cannot count the live keys that the backup lacks: {format_error(error)}")
@@ -166,7 +164,7 @@ def _part_from_point(cluster: ClusterOptions, job: ImportJob, backup: PointBacku
         return done
 
     done = cluster.run(work, is_bulk=True)
-    return _with_newer_keys(cluster, done, sorted_part(backup.file, part.store, part.prefix))
+    return _with_newer_keys(cluster, done, backup.file)
 
 
 def _selected_from_point(request: Request, part: Part, selection: str) -> PartReport:

@@ -107,7 +107,8 @@ class PartReport(NamedTuple):
         names += ["equal", "changed", "deleted"] if self.is_selection else []
         shared = ("before", "bad", "refused", "unknown", "seconds", "complete", "problems")
         asked = {"store": part.store, "into": part.destination, "prefix": part.prefix, "dry_run": self.is_dry_run}
-        newer = {"newer": self.counts["newer"], "newer_is_minimum": not (self.has_all_newer and self.run.is_complete)}
+        is_minimum = not (self.has_all_newer and self.run.is_complete)
+        newer = {} if self.is_selection else {"newer": self.counts["newer"], "newer_is_minimum": is_minimum}
         return {**asked, **{name: self.counts[name] for name in names}, **newer, **{name: run[name] for name in shared}}
 
     def describe(self, *, predicts: bool = True) -> str:
