@@ -245,6 +245,7 @@ def test_metrics_require_a_user_and_hot_keys_require_read_access(tmp_path: Path)
             seen = [[hot["key"] for hot in kv.status()["n1"]["hot"]] for kv in (admin, shop)]
             shop.store("orders").get("eu-1")
         assert seen == [["us-1", "eu-1"], ["eu-1"]]
+        time.sleep(FRESH_S)  # until then, the node repeats its previous response
         lines = get(url, context).text.splitlines()
         assert 'kvnode_user_calls_total{user="shop"} 2.0' in lines  # its status and its get
         assert sum('bytes_total{user="shop"}' in line and not line.endswith(" 0.0") for line in lines) == 2
