@@ -9,7 +9,6 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from kvnode.config import Limits
-from kvnode.server.storage.name_cache import name_cache_bytes
 
 PEAK_BYTES: Final = 768 << 20
 """The memory to allow a node with the default settings. `scripts/bench.py peak-memory` checks it."""
@@ -47,8 +46,7 @@ def warn_of_memory_limit(limits: Limits, root: Path = Path("/")) -> None:
 
 
 def _cache_bytes(limits: Limits) -> int:
-    key_bytes = limits.register_bytes_max + name_cache_bytes(limits)
-    return key_bytes + limits.block_cache_bytes + 3 * limits.write_buffer_bytes
+    return limits.register_bytes_max + limits.block_cache_bytes + 3 * limits.write_buffer_bytes
 
 
 def _cgroup_bytes_max(root: Path) -> int | None:

@@ -92,6 +92,7 @@ class DiskEngine:
         self._scans: WeakSet[Generator[Any, None, None] | Snapshot] = WeakSet()
         self._closed = False
         self.keys_by_name = self._rows.keys_by_name
+        self.cached_names_bytes = self._rows.cached_names_bytes
         if not self._rows.index.is_complete:
             _log.info("building the name index in the background; listings are slower until it is complete")
             loop.call_soon(self._build_index)

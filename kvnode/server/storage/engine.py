@@ -145,6 +145,9 @@ class Engine(Protocol):
         `headers` receives, by row key, the `value_header` of each of those rows for which the index has it (R252).
         """
 
+    def cached_names_bytes(self) -> int:
+        """Return the memory that `keys_by_name` now uses to cache ranges of the name index."""
+
     def may_have_rows(self, start: bytes, end: bytes) -> bool:
         """Return False only if `scan` would yield nothing. This costs a fraction of such a scan."""
 

@@ -296,6 +296,10 @@ class LoggedRows:
                 removed += 1
         return removed >= _REMOVED_MIN and 2 * removed > len(keys)
 
+    def cached_names_bytes(self) -> int:
+        """Return the present size of the name cache."""
+        return self._names.size_bytes
+
     def may_have_rows(self, start: bytes, end: bytes) -> bool:
         """Return whether any row may exist with start <= key < end.
 

@@ -153,6 +153,10 @@ class MemoryEngine:
         stored = [self.disk.headers[entry] for entry in found]
         return NameListing(found, name_codec.row_keys(found), reverse, count, headers, stored).keys()
 
+    def cached_names_bytes(self) -> int:
+        """Return 0, because this engine has no name cache."""
+        return 0
+
     def may_have_rows(self, start: bytes, end: bytes) -> bool:
         """Return whether there is a row with start <= key < end."""
         return bisect_left(self.disk.keys, start) < bisect_left(self.disk.keys, end)

@@ -27,7 +27,7 @@ _ENTRY_OVERHEAD_BYTES: Final = 84
 
 
 def name_cache_bytes(limits: Limits) -> int:
-    """Return the size of the cache, which a node needs in addition to `register_bytes_max`."""
+    """Return the limit of the cache. What it holds is part of `register_bytes_max`."""
     return limits.register_bytes_max // 8
 
 

@@ -364,6 +364,16 @@ def test_scans_alone_fill_only_an_eighth_of_the_cache():
     assert 8000 < registers.scanned.size_bytes <= 10_000
 
 
+def test_the_name_cache_takes_its_memory_from_the_registers():
+    keys = [b"\0\0s\0%03d" % number for number in range(100)]
+    replica = Replica(dict.fromkeys(keys, state(1, 1000)), registers_max=1000, register_bytes_max=80_000)
+    replica.engine.cached_names_bytes = lambda: 10_000
+    replica.registers.tick(0.0)
+    for key in keys:
+        replica.registers.get(key)
+    assert 60_000 < replica.registers._total_bytes < 73_000
+
+
 def test_long_keys_count_towards_the_limit_of_the_cache():
     keys = [KEY + b"%01000d" % number for number in range(100)]
     registers = Replica(dict.fromkeys(keys[::2], state(1)), registers_max=1000, register_bytes_max=30_000).registers
