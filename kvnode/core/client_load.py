@@ -12,6 +12,9 @@ dropped, and 10,000 short-lived processes of one program appear as one busy grou
 from __future__ import annotations
 
 from typing import Final, NamedTuple
+from zlib import crc32
+
+from kvclient.wire.top import MEMBERS_MAX
 
 BYTES_PER_LOAD: Final = 1024
 PAGE_LOAD: Final = 10.0
@@ -82,11 +85,28 @@ class Call:
 class Tally:
     """The calls of one client."""
 
-    __slots__ = ("calls", "errors", "largest", "received_bytes", "samples", "scan_load", "sent_bytes", "slowest")
+    __slots__ = (
+        "age_s",
+        "calls",
+        "conflicts",
+        "errors",
+        "largest",
+        "members",
+        "received_bytes",
+        "samples",
+        "scan_load",
+        "sent_bytes",
+        "slowest",
+    )
 
     def __init__(self) -> None:
         self.calls = 0
         self.errors = 0
+        self.conflicts = 0
+        self.age_s = 0.0
+        """The longest time for which one of the client's connections had been in use."""
+        self.members: list[int] = []
+        """The smallest hashes of the processes, in order. The list is replaced, and never changed."""
         self.received_bytes = 0
         """The bytes that the node has received from the client."""
         self.sent_bytes = 0
@@ -106,6 +126,10 @@ class Tally:
         """Add the calls of `other`, which stays unchanged."""
         self.calls += other.calls
         self.errors += other.errors
+        self.conflicts += other.conflicts
+        self.age_s = max(self.age_s, other.age_s)
+        if other.members and other.members != self.members:
+            self.members = sorted(set(self.members + other.members))[:MEMBERS_MAX]
         self.received_bytes += other.received_bytes
         self.sent_bytes += other.sent_bytes
         self.scan_load += other.scan_load
@@ -177,6 +201,8 @@ class Period:
         own = self.tallies.get(client)
         if own is None:
             own = Tally()
+            if client.level == PROCESS:
+                own.members = [crc32(f"{client.pid} {client.instance}".encode())]
             self.tallies[client] = own
         own.add(tally)
 

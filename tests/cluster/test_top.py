@@ -67,6 +67,8 @@ def test_each_forked_worker_is_one_row_with_its_programs_name(shared_cluster: Re
     text = shared_cluster.kvnode("top", "--since", minute, "--until", "0s", "--limit", "100").stdout
     assert f"127.0.0.1 workers.py[{pids['lazy']}]" in text
     assert "Missing: calls before" in text
+    assert "widened to whole minutes" in text
+    assert "widened" not in shared_cluster.kvnode("top", "--since", minute).stdout
 
 
 def test_it_refreshes_on_a_terminal_until_ctrl_c(shared_cluster: RealCluster) -> None:

@@ -372,6 +372,6 @@ async def test_a_preview_admits_that_failed_listings_may_hide_newer_keys(world):
     await shop.orders.put("z", 0)
     with patch.object(ScanReader, "next_rows", side_effect=kvclient.Overloaded("too many scans")):
         await shop.preview()
-        assert (shop.report.exit_code, "at least 0 live keys" in shop.report.describe()) == (0, True)
+        assert (shop.report.exit_code, "could not be counted" in shop.report.describe()) == (0, True)
         await shop.preview(lists_newer=True)
     assert shop.report.exit_code == 4

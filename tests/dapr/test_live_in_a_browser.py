@@ -400,7 +400,7 @@ async def test_the_headline_says_that_a_node_is_catching_up(tab: Page, playgroun
 
 async def test_the_busiest_client_is_listed_first_and_its_name_stays_text(page: Page, playground: RealCluster) -> None:
     first = page.locator("#clients tbody tr").first
-    cells = [f"{MARKUP}[{os.getpid()}]", *[ANY_TEXT] * 4, re.compile("get"), "default", MARKUP, ANY_TEXT, "127.0.0.1"]
+    cells = [f"{MARKUP}[{os.getpid()}]", *[ANY_TEXT] * 5, re.compile("get"), "default", MARKUP, ANY_TEXT, "127.0.0.1"]
     await put(playground, {MARKUP: bytes(50_000)})
     await page.set_viewport_size(PHONE)
     await page.locator("#clients-card").scroll_into_view_if_needed()

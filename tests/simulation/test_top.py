@@ -142,6 +142,25 @@ async def test_a_watch_and_a_wait_for_a_lock_are_not_slow(world: SimWorld) -> No
 
 
 @inside(serving)
+async def test_each_failed_condition_counts_as_a_conflict(world: SimWorld) -> None:
+    async def work(kv: kvclient.Kv) -> None:
+        stale = (await kv.put("k", 1)).etag
+        await kv.put("k", 2)
+        for host in world.hosts:
+            host.node.statistics.until_sample = 1000
+        for _ in range(5):
+            with pytest.raises(kvclient.EtagMismatch):
+                await kv.put("k", 3, etag=stale)
+        with pytest.raises(kvclient.EtagMismatch):
+            await kv.transact({"other": kvclient.Put(1), "k": kvclient.Put(3, etag=stale)})
+
+    await world.run_client("shop", work)
+    found = await report(world)
+    assert [(row["errors"], row["conflicts"]) for row in found["clients"]] == [(0, 6)]
+    assert "A conflict is a failed condition" in screen(found)
+
+
+@inside(serving)
 async def test_failed_calls_count_as_errors(world: SimWorld) -> None:
     async def work(kv: kvclient.Kv) -> None:
         await kv.put("k", 1)

@@ -8,6 +8,9 @@ from typing import Final, TypedDict
 MINUTE_MS: Final = 60_000
 HISTORY_MINUTES: Final = 60
 """How many finished minutes a node remembers."""
+MEMBERS_MAX: Final = 256
+MEMBER_LIMIT: Final = 1 << 32
+"""A process's hash in `ClientEntry.members` is below this number."""
 
 Subject = tuple[str, str, str, bool]
 """The kind of a call, its store, its key, and whether that is a prefix. The store is "" if it is absent or hidden."""
@@ -34,6 +37,12 @@ class ClientEntry(TypedDict):
     is_group: bool
     calls: int
     errors: int
+    conflicts: int
+    """The writes whose condition failed."""
+    age_s: float
+    """How long the client's oldest connection had been in use at its latest call, or up to five seconds less."""
+    members: list[int]
+    """The `MEMBERS_MAX` smallest hashes of the processes. Unlike counts, those of several nodes can be joined."""
     received_bytes: int
     """The bytes that the node has received from the client."""
     sent_bytes: int

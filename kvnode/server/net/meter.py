@@ -12,9 +12,11 @@ LARGE_BYTES: Final = 16 * 1024
 class Meter:
     """What a connection has carried since it was last collected."""
 
-    __slots__ = ("calls", "next_sample", "received_bytes", "record", "sent_bytes", "slow_s")
+    __slots__ = ("calls", "first_s", "next_sample", "received_bytes", "record", "sent_bytes", "slow_s")
 
     def __init__(self) -> None:
+        self.first_s = inf
+        """The monotonic time of the connection's first call, which `reset` keeps."""
         self.calls = 0
         self.received_bytes = 0
         self.sent_bytes = 0

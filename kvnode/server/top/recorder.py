@@ -4,7 +4,7 @@ An ordinary call costs one increment and three comparisons, in `Meter.count`. On
 
 - The first call of a connection in each slot, which also queues the connection for collection.
 - Some of the calls that `Statistics` has sampled, and all that it never samples, such as scans and forwarded calls.
-- Calls that are large, slow or have failed.
+- Calls that are large, slow or have failed, if only in their condition.
 
 Reading the clock for each reply would add about 1% to a get. A call is therefore compared with `now_s`, the latest time
 that the node has read for another purpose. That is at most one tick old, plus the lag of the event loop. A call that is
@@ -31,6 +31,7 @@ METERS_MAX: Final = 16_384
 """If more meters wait for the end of the slot, they are collected early."""
 _FAILED: Final = m.Failed
 _LIST_CLIENTS: Final = m.ListClients
+_CONFLICTS: Final = frozenset((m.Conflict, m.ConflictAt, m.Fenced))
 _USUAL_REPLIES: Final = frozenset((m.ItemReply, m.Applied))
 
 
@@ -147,6 +148,8 @@ class Recorder:
         if type(reply) is _FAILED:
             record.tally.errors += 1
         elif type(reply) not in _USUAL_REPLIES:
+            if type(reply) in _CONFLICTS:
+                record.tally.conflicts += 1
             calls = calls_in(reply)
             meter.calls += calls - 1
             page_load = scan_load(reply)
@@ -175,6 +178,8 @@ class Recorder:
         record = _Record(meter, identify(link))  # each time, because a reload can give a token to another user
         meter.record = record
         meter.slow_s = SLOW_S
+        meter.first_s = min(meter.first_s, self.now_s)
+        record.tally.age_s = self.now_s - meter.first_s
         self._active.append(record)
         return record
 

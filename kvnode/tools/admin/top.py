@@ -4,6 +4,8 @@ A client's entries from all nodes become one row. Its kind and key come from sam
 kind with the most load, and then the narrowest key or prefix that has over a third of that kind's load. Reads of
 "user/1", "user/2" and "user/3" thus show as the prefix "user/".
 
+A program's many short-lived processes, such as those of a cron job, become one row too, or each would look like noise.
+
 docs/reference/top.md describes the fields of the report.
 """
 
@@ -13,18 +15,25 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from statistics import median
 from typing import Any, Final, NamedTuple, TypeVar
 
 import kvclient
 from kvclient.internal import Partitions
-from kvclient.wire.top import MINUTE_MS, CallEntry, ClientEntry, ClientsReply, Subject
+from kvclient.wire.top import MEMBER_LIMIT, MEMBERS_MAX, MINUTE_MS, CallEntry, ClientEntry, ClientsReply, Subject
 
 TIMEOUT_S: Final = 3.0
 CLIENTS_SHOWN: Final = 10
 _SHARE_MIN: Final = 1 / 3
+_SHORT_LIFE_S: Final = 10.0
+_MERGED_MIN: Final = 10
+"""A program with fewer short-lived processes has a row for each."""
+_OUTLIER_FACTOR: Final = 10
+"""A short-lived process keeps its own row if its load is over this multiple of the median of its program."""
+_CALLS_PER_CLIENT_MAX: Final = 3
 _PREFIX_END: Final = re.compile(r"(?<=[/:|._-])(?![/:|])|(?<=[^0-9])(?=[0-9]+$)")
 """Matches where a prefix of a key may end: after a separator, or before the digits at its end."""
-_SUMMED: Final = ("calls_per_s", "bytes_per_s", "errors")
+_SUMMED: Final = ("calls_per_s", "bytes_per_s", "errors", "conflicts")
 _NO_END_MS: Final = 1 << 60
 
 _Name = TypeVar("_Name")
@@ -84,7 +93,7 @@ def join(
     node_seconds = {
         node: seconds if span else _seconds(reply["since_ms"], reply["until_ms"]) for node, reply in replies.items()
     }
-    clients = _by_client(replies)
+    clients = _merge_short_lived(_by_client(replies))
     rows = [_row(parts, node_seconds, rename) for parts in clients]
     rows.sort(key=lambda row: -row["load"])
     calls_max = (limit + 1) // 2
@@ -94,10 +103,10 @@ def join(
         "seconds": round(seconds, 1),
         "only_user": next((reply["only_user"] for reply in replies.values() if reply["only_user"]), None),
         "clients": rows,
-        "others": {"clients": 0, "calls_per_s": 0.0, "bytes_per_s": 0, "errors": 0},
+        "others": {"clients": 0, "calls_per_s": 0.0, "bytes_per_s": 0, "errors": 0, "conflicts": 0},
         "slowest": _worst([_calls(parts, rename, is_slow=True) for parts in clients], "duration_ms", calls_max),
         "largest": _worst([_calls(parts, rename, is_slow=False) for parts in clients], "bytes", calls_max),
-        "estimates": ["load", "kind", "store", "key"],
+        "estimates": ["load", "kind", "store", "key", "processes"],
         "missing": [
             *({"node": name, "before": None, "reason": why} for name, why in sorted(failures.items())),
             *_gaps(replies, since_ms if span is None else span.since_ms),
@@ -130,19 +139,73 @@ def _by_client(replies: Mapping[str, ClientsReply]) -> list[list[_Part]]:
             # The nodes see different addresses of a client whose machine has several.
             place = entry["instance"] or entry["address"]
             clients[entry["user"], place, entry["program"], entry["pid"], entry["is_group"]].append(_Part(node, entry))
+    # A node that a process rarely calls may have put it into a group, which has no other process.
+    processes = {_membership(parts): parts for parts in clients.values() if not parts[0].entry["is_group"]}
+    for name, parts in list(clients.items()):
+        if parts[0].entry["is_group"] and (own := processes.get(_membership(parts))):
+            own += clients.pop(name)
     return list(clients.values())
+
+
+def _membership(parts: Sequence[_Part]) -> tuple[str, str, frozenset[int]]:
+    members = frozenset(member for _, entry in parts for member in entry["members"])
+    return parts[0].entry["user"], parts[0].entry["program"], members
+
+
+def _merge_short_lived(clients: Sequence[list[_Part]]) -> list[list[_Part]]:
+    """Merge each program's short-lived processes, and the groups in which the nodes have summed its less busy ones."""
+    merged: list[list[_Part]] = []
+    programs: defaultdict[tuple[str, str], list[list[_Part]]] = defaultdict(list)
+    for parts in clients:
+        entry = parts[0].entry
+        if entry["program"] and (entry["is_group"] or _is_short_lived(parts)):
+            programs[entry["user"], entry["program"]].append(parts)
+        else:
+            merged.append(parts)
+    for candidates in programs.values():
+        if _processes([part for parts in candidates for part in parts]) < _MERGED_MIN:
+            merged += candidates
+            continue
+        loads = [sum(entry["load"] for _, entry in parts) for parts in candidates]
+        load_max = _OUTLIER_FACTOR * median(loads)
+        group: list[_Part] = []
+        for parts, load in zip(candidates, loads, strict=True):
+            if load > load_max and not parts[0].entry["is_group"]:
+                merged.append(parts)
+            else:
+                group += parts
+        merged.append(group)
+    return merged
+
+
+def _is_short_lived(parts: Sequence[_Part]) -> bool:
+    # A worker that connects anew for each job has only young connections, but calls in many minutes.
+    minutes = {minute for _, entry in parts for minute, _ in entry["minutes"]}
+    return len(minutes) <= 2 and all(entry["age_s"] < _SHORT_LIFE_S for _, entry in parts)
+
+
+def _processes(parts: Sequence[_Part]) -> int:
+    """Return the number of distinct processes. From `MEMBERS_MAX` on, it is a k-minimum-values estimate."""
+    members = sorted({member for _, entry in parts for member in entry["members"]})
+    if len(members) < MEMBERS_MAX:
+        return len(members)
+    return max(len(members), (MEMBERS_MAX - 1) * MEMBER_LIMIT // members[MEMBERS_MAX - 1])
 
 
 def _who(parts: Sequence[_Part]) -> Report:
     entry = parts[0].entry
-    addresses = [part.entry["address"] for part in parts]
+    processes = _processes(parts)
+    is_group = processes > 1 or entry["is_group"]
+    addresses = list(dict.fromkeys(each["address"] for _, each in parts))
+    remote = [address for address in addresses if not address.startswith(("127.", "::1"))] or addresses
     return {
         "user": entry["user"] or None,
-        "address": min(addresses, key=lambda address: address.startswith(("127.", "::1"))) or None,
+        "address": None if is_group and len(remote) > 1 else remote[0] or None,
         "program": entry["program"] or None,
-        "pid": entry["pid"] or None,
-        "instance": entry["instance"] or None,
-        "is_group": entry["is_group"],
+        "pid": None if is_group else entry["pid"] or None,
+        "instance": None if is_group else entry["instance"] or None,
+        "is_group": is_group,
+        "processes": processes,
     }
 
 
@@ -167,15 +230,16 @@ def _row(parts: Sequence[_Part], seconds: Mapping[str, float], rename: Rename) -
         "request_bytes_per_s": round(received_per_s),
         "reply_bytes_per_s": round(sent_per_s),
         "errors": sum(entry["errors"] for entry in entries),
+        "conflicts": sum(entry["conflicts"] for entry in entries),
         **_subject_fields(main_subject(samples)),
         "nodes": sorted({part.node for part in parts}),
     }
 
 
 def _busiest(rows: list[Report], limit: int) -> tuple[list[Report], list[Report]]:
-    """Split sorted rows into those to show and the others. The clients with the most bytes and errors are shown."""
+    """Split sorted rows into those to show and the others. The leaders in bytes, errors and conflicts are shown."""
     positions = range(len(rows))
-    columns = [[row[field] for row in rows] for field in ("bytes_per_s", "errors")]
+    columns = [[row[field] for row in rows] for field in ("bytes_per_s", "errors", "conflicts")]
     leaders = [column.index(max(column)) for column in columns if any(column)]
     chosen = list(dict.fromkeys([*positions[:1], *leaders, *positions]))[:limit]
     return [rows[at] for at in sorted(chosen)], [rows[at] for at in positions if at not in chosen]
@@ -226,11 +290,12 @@ def _subject_fields(subject: Subject) -> Report:
 
 def _calls(parts: Sequence[_Part], rename: Rename, *, is_slow: bool) -> list[Report]:
     """Return one client's slowest or largest calls."""
+    who = _who(parts)
 
     def described(node: str, call: CallEntry) -> Report:
         return {
             "time": _iso(call["time_ms"]),
-            **_who(parts),
+            **who,
             **_subject_fields(_renamed(call["subject"], rename)),
             "bytes": call["size_bytes"],
             "duration_ms": round(call["took_s"] * 1000, 1),
@@ -242,13 +307,17 @@ def _calls(parts: Sequence[_Part], rename: Rename, *, is_slow: bool) -> list[Rep
 
 def _worst(calls_by_client: Sequence[list[Report]], field: str, count: int) -> list[Report]:
     """Return `count` calls with the highest `field`. No client gets a second row while another has none."""
-    ranked = [
-        (rank, call)
-        for calls in calls_by_client
-        for rank, call in enumerate(sorted(calls, key=lambda call: -call[field]))
-    ]
+    ranked = [(rank, call) for calls in calls_by_client for rank, call in enumerate(_distinct(calls, field))]
     ranked.sort(key=lambda pair: (pair[0], -pair[1][field]))
     return sorted((call for _, call in ranked[:count]), key=lambda call: -call[field])
+
+
+def _distinct(calls: list[Report], field: str) -> list[Report]:
+    """Return a few of one client's calls, worst first, and only the worst of those with the same kind and key."""
+    worst: dict[tuple[str, str, str], Report] = {}
+    for call in sorted(calls, key=lambda call: -call[field]):
+        worst.setdefault((call["kind"], call["store"], call["key"]), call)
+    return list(worst.values())[:_CALLS_PER_CLIENT_MAX]
 
 
 def _gaps(replies: Mapping[str, ClientsReply], since_ms: int) -> Iterator[Report]:

@@ -32,7 +32,8 @@ def _text(report: Report, columns: int | None) -> output.SafeText:
     if (others := report["others"])["clients"]:
         parts.append(
             f"and {output.counted(others['clients'], 'other')}: {_rate(others['calls_per_s'])} calls/s,"
-            f" {output.size(others['bytes_per_s'])}/s, {output.counted(others['errors'], 'error')}"
+            f" {output.size(others['bytes_per_s'])}/s, {output.counted(others['errors'], 'error')},"
+            f" {output.counted(others['conflicts'], 'conflict')}"
         )
     for title, calls in (("Slowest calls", report["slowest"]), ("Largest calls", report["largest"])):
         if calls:
@@ -45,7 +46,7 @@ def _text(report: Report, columns: int | None) -> output.SafeText:
 
 def _clients(clients: Sequence[Report], columns: int | None) -> output.SafeText:
     has_peaks = any(row["peak_at"] for row in clients)
-    headers = ("client", "load", *["peak"] * has_peaks, "calls/s", "bytes/s", "errors")
+    headers = ("client", "load", *["peak at"] * has_peaks, "calls/s", "bytes/s", "errors", "conflicts")
     rows = [
         (
             _client(row),
@@ -54,6 +55,7 @@ def _clients(clients: Sequence[Report], columns: int | None) -> output.SafeText:
             _rate(row["calls_per_s"]),
             output.size(row["bytes_per_s"]),
             f"{row['errors']:,}",
+            f"{row['conflicts']:,}",
         )
         for row in clients
     ]
@@ -65,7 +67,7 @@ def _calls(calls: Sequence[Report], columns: int | None) -> output.SafeText:
         (
             _local(call["time"]),
             _client(call),
-            f"{call['duration_ms']:,.0f} ms",
+            "<1 ms" if call["duration_ms"] < 1 else f"{call['duration_ms']:,.0f} ms",
             output.size(call["bytes"]),
             call["node"],
         )
@@ -92,7 +94,8 @@ def _client(row: Report) -> str:
     """Return a client as "shop@10.0.0.7 worker.py[4242]", without the parts that are unknown."""
     place = "@".join(filter(None, (row["user"], row["address"])))
     if row["is_group"]:
-        return f"{place} {row['program'] or 'others'}[many]".lstrip()
+        processes = "1 process" if row["processes"] == 1 else f"{row['processes']:,} processes"
+        return f"{place} {row['program'] or 'others'}[{processes}]".lstrip()
     if row["program"]:
         return f"{place} {row['program']}[{row['pid'] or '?'}]"
     return f"{place} unnamed[{(row['instance'] or '?')[:6]}]"
@@ -109,7 +112,9 @@ def _rate(per_s: float) -> str:
 def _legend(clients: Sequence[Report]) -> list[str]:
     lines = []
     if any(row["is_group"] for row in clients):
-        lines.append("[many] sums less busy processes, so the figures of a single process may be too low.")
+        lines.append("[N processes] sums short-lived and less busy ones, so a single process's figures may be too low.")
+    if any(row["conflicts"] or row["kind"] == "first-write" for row in clients):
+        lines.append("A first-write is a put with a condition, such as an ETag. A conflict is a failed condition.")
     if not all(row["program"] or row["is_group"] for row in clients):
         lines.append("An unnamed client sends no name or process id, as in release 0.12.")
     return lines

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from kvclient import Kv
 
 REFRESH_S = 2.0
+_WIDENED = "The period is widened to whole minutes, because the nodes keep no finer records."
 _CLEAR = "\033[H\033[2J"
 _HISTORY = timedelta(minutes=HISTORY_MINUTES)
 
@@ -46,10 +47,12 @@ def _time(context: click.Context, option: click.Parameter, text: str | None) -> 
     "--since",
     metavar="TIME",
     callback=_time,
-    help="Show the minutes from this time in the last hour: 10m for 10 minutes ago, 14:05 in local time, or"
-    " 2030-12-31T14:05Z.",
+    help="Begin at this time in the last hour, rounded down to a whole minute: 10m for 10 minutes ago, 14:05 in local"
+    " time, or 2030-12-31T14:05Z.",
 )
-@click.option("--until", metavar="TIME", callback=_time, help="Show the minutes up to this time. Default: now.")
+@click.option(
+    "--until", metavar="TIME", callback=_time, help="End at this time, rounded up to a whole minute. Default: now."
+)
 @click.option(
     "--limit",
     type=click.IntRange(1, 100),
@@ -63,9 +66,15 @@ def top(
 
     Without --since and --until, it covers the last 5 to 10 seconds, and on a terminal it refreshes until Ctrl-C.
 
-    A client is one process, shown as user@address program[pid]. Its load is its calls a second, plus 1 for each KiB,
-    plus the work of its scans. With --since or --until, its load, kind and key are those of its busiest minute,
-    and the other rates are averages. A key that ends in * is a prefix.
+    A client is one process, shown as user@address program[pid]. A program's many short-lived processes share one row,
+    and all callers of a gateway are one client.
+
+    A client's load is its calls a second, plus 1 for each KiB, plus the work of its scans. Each key of a batch counts
+    as a call. A conflict is a write whose condition failed, and is no error. With --since or --until, the load, kind
+    and key are those of the client's busiest minute, "peak at", and the other rates are averages.
+
+    The kind is a call's name and consistency, as in "eventual get". A "first-write" is a put with a condition, such as
+    an ETag, and "status" is any administrative request. A key that ends in * is a prefix.
 
     You see no values, and only keys that you may read. Only an admin sees other users' clients. The exit code is 4 if
     no node lists its clients.
@@ -77,6 +86,8 @@ def top(
         return
     report = cluster.run(partial(fetch, span=span, limit=limit or CLIENTS_SHOWN))
     output.echo(output.as_json(report) if as_json else screen(report, _columns()))
+    if not as_json and any(at and (at.second or at.microsecond) for at in (since, until)):
+        output.echo(_WIDENED)
 
 
 def _span(since: datetime | None, until: datetime | None) -> Span | None:

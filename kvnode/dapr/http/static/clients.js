@@ -10,15 +10,15 @@ function isInView() {
   return top < innerHeight && bottom > 0;
 }
 
-function program({ is_group, program, pid, instance }) {
-  if (is_group) return `${program ?? "others"}[many]`;
+function program({ is_group, processes, program, pid, instance }) {
+  if (is_group) return `${program ?? "others"}[${number(processes)} ${processes === 1 ? "process" : "processes"}]`;
   return program ? `${program}[${pid ?? "?"}]` : `unnamed[${(instance ?? "?").slice(0, 6)}]`;
 }
 
 function row(client) {
-  const { user, address, load, calls_per_s, bytes_per_s, errors, kind, store, key, is_prefix } = client;
+  const { user, address, load, calls_per_s, bytes_per_s, errors, conflicts, kind, store, key, is_prefix } = client;
   const text = (value) => html("td", { title: value ?? "" }, exact(value ?? "–"));
-  const figures = [number(load), number(calls_per_s), size(bytes_per_s), number(errors)];
+  const figures = [number(load), number(calls_per_s), size(bytes_per_s), number(errors), number(conflicts)];
   return html(
     "tr",
     {},

@@ -136,9 +136,11 @@ class PartReport(NamedTuple):
             (run.bad + run.refused + run.unknown, "key", "failed"),
         )
         details += [f"{output.counted(count, noun)} {what}" for count, noun, what in others if count]
-        if counts["newer"] or not self.has_all_newer:
+        if counts["newer"]:
             newer = f"{output.counted(counts['newer'], 'live key')} that the backup lacks"
             details.append(newer if self.has_all_newer else f"at least {newer}")
+        elif not self.has_all_newer:
+            details.append("the live keys that the backup lacks could not be counted")
         text += f": {'; '.join(details)}"
         if self.is_dry_run:
             text += "; dry run: nothing was written"

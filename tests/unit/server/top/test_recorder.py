@@ -75,6 +75,17 @@ async def test_a_user_sees_no_key_that_it_may_not_read_any_more() -> None:
     assert "cart" not in str(node.report(make_user("shop", [("read", "default", "other/")])))
 
 
+async def test_a_client_is_as_old_as_its_oldest_connection() -> None:
+    node = Node()
+    link = node.connect(pid=1)
+    node.get(link, b"k")
+    node.recorder.collect()
+    node.clock.monotonic_s = Mock(return_value=node.clock.monotonic_s() + 30)  # type: ignore[method-assign]
+    for each in (link, node.connect(pid=1), node.connect(pid=2)):
+        node.get(each, b"k")
+    assert {entry["pid"]: round(entry["age_s"]) for entry in node.report()["clients"]} == {1: 30, 2: 0}
+
+
 async def test_a_denied_call_counts_as_an_error_of_its_client() -> None:
     node = Node()
     link = node.connect(SHOP)

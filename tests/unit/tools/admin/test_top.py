@@ -6,7 +6,8 @@ from typing import Any, cast
 
 import pytest
 
-from kvclient.wire.top import MINUTE_MS, ClientEntry, ClientsReply
+from kvclient.wire.top import MEMBERS_MAX, MINUTE_MS, ClientEntry, ClientsReply
+from kvnode.core.client_load import PROCESS, Client, Period, Tally
 from kvnode.tools.admin import top
 from kvnode.tools.admin.top_screen import screen
 
@@ -20,6 +21,7 @@ def entry(pid: int, load: int = 60, key: str = "k", **fields: Any) -> ClientEntr
         "user": "shop", "address": "10.0.0.7", "program": "web.py", "pid": pid, "instance": f"i{pid}",
         "is_group": False, "calls": load, "errors": 0, "received_bytes": 0, "sent_bytes": 0, "load": load,
         "minutes": [(1000, load)], "samples": [(subject, load)], "slowest": [call, call], "largest": [call],
+        "conflicts": 0, "age_s": 60.0, "members": [pid],
     }  # fmt: skip
     return cast(ClientEntry, usual | fields)
 
@@ -68,6 +70,54 @@ def test_the_clients_with_the_most_bytes_and_errors_are_shown_however_low_their_
     assert report["others"]["clients"] == 18
 
 
+def test_the_client_with_the_most_conflicts_is_shown_however_low_its_load() -> None:
+    report = joined([entry(1, 900), entry(2, 800, conflicts=1), entry(3, conflicts=50)], limit=2)
+    assert [(row["pid"], row["conflicts"]) for row in report["clients"]] == [(1, 0), (3, 50)]
+    assert report["others"]["conflicts"] == 1
+
+
+def test_short_lived_processes_and_their_group_are_one_row_with_their_number() -> None:
+    jobs = [entry(pid, age_s=0.0) for pid in range(100, 140)]
+    group = entry(0, 1200, instance="", is_group=True, members=list(range(130, 150)))
+    report = joined([entry(1, 600), entry(2), *jobs], [group])
+    rows = [(row["pid"], row["processes"], row["calls"]) for row in report["clients"]]
+    assert rows == [(None, 50, 3600), (1, 1, 600), (2, 1, 60)]
+    assert "shop@10.0.0.7 web.py[50 processes]" in screen(report)
+
+
+def test_a_group_that_has_only_one_known_process_joins_that_process() -> None:
+    (row,) = joined([entry(0, instance="", is_group=True, members=[7])], [entry(7)])["clients"]
+    assert (row["pid"], row["is_group"], row["calls"]) == (7, False, 120)
+
+
+def test_a_process_that_is_far_busier_or_keeps_reconnecting_is_not_merged() -> None:
+    jobs = [entry(pid, age_s=0.0, address=f"10.0.1.{pid}") for pid in range(100, 120)]
+    reconnecting = entry(2, age_s=0.0, minutes=[(1000, 20), (1001, 20), (1002, 20)])
+    rows = joined([entry(1, 6000, age_s=0.0), reconnecting, *jobs])["clients"]
+    assert [(row["pid"], row["address"]) for row in rows] == [(1, "10.0.0.7"), (None, None), (2, "10.0.0.7")]
+
+
+def test_the_number_of_very_many_processes_is_estimated() -> None:
+    period = Period(0)
+    for pid in range(2000):
+        period.add(Client("shop", "10.0.0.7", "web.py", pid, "", PROCESS), Tally())
+    period.shrink(0)
+    (group,) = period.tallies.values()
+    assert len(group.members) == MEMBERS_MAX
+    (row,) = joined([entry(0, is_group=True, members=group.members)])["clients"]
+    assert row["processes"] == pytest.approx(2000, rel=0.15)
+
+
+def test_a_repeated_call_is_listed_once_and_a_client_at_most_three_times() -> None:
+    report = joined(*([entry(1, 900), entry(2, 20, key=f"k{node}")] for node in range(5)))
+    assert [call["pid"] for call in report["largest"]] == [1, 2, 2, 2]
+
+
+def test_a_call_of_under_a_millisecond_does_not_show_as_zero() -> None:
+    call = {"subject": ("get", "default", "k", False), "time_ms": 0, "size_bytes": 400_000, "took_s": 0.0003}
+    assert " <1 ms " in screen(joined([entry(1, largest=[call])]))
+
+
 def test_one_client_does_not_fill_the_list_of_slow_calls() -> None:
     assert [call["pid"] for call in joined([entry(1, 900), entry(2, 20)], limit=4)["slowest"]] == [1, 2]
 
@@ -102,7 +152,7 @@ def test_a_key_cannot_forge_a_line_or_control_the_terminal() -> None:
 
 def test_the_screen_explains_groups_and_clients_without_a_name() -> None:
     text = screen(joined([entry(0, instance="", is_group=True), entry(0, program="", instance="9f2c41d07a6be513")]))
-    for words in ("shop@10.0.0.7 web.py[many]", "[many] sums", "unnamed[9f2c41]", "release 0.12", "are estimates"):
+    for words in ("shop@10.0.0.7 web.py[1 process]", "] sums", "unnamed[9f2c41]", "release 0.12", "are estimates"):
         assert words in text
 
 

@@ -86,7 +86,7 @@ async def test_a_restore_succeeds_even_if_it_cannot_count_the_newer_keys(
     words = [str(file), "--store", "orders", "--prefix", "eu/", "--address", str(cluster.nodes[0].address)]
     done = await asyncio.to_thread(CliRunner().invoke, bulk.restore, words, catch_exceptions=False)
     assert (done.exit_code, "warning: cannot count" in done.stderr) == (0, True), done.output
-    assert "1 key created, 1 kept, 0 replaced; at least 0 live keys that the backup lacks" in done.stdout
+    assert "1 key created, 1 kept, 0 replaced; the live keys that the backup lacks could not be counted" in done.stdout
 
 
 @pytest.mark.slow
