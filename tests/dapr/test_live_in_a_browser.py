@@ -454,6 +454,7 @@ async def test_a_ttl_counts_down_until_the_key_has_expired(page: Page, playgroun
 async def test_new_stores_and_keys_appear_and_a_long_list_offers_to_read_again(tab: Page, tmp_path: Path) -> None:
     config = plan.on_free_ports(configuration.local(1, tmp_path / "cluster"))
     rows, note = tab.locator("#keys tbody button"), tab.locator("#keys-note")
+    count = tab.locator("#usage tr", has_text="default").locator("td").nth(1)
     with daemon.cluster(config, with_gateway=True):
         async with kvclient.connect(config.nodes[0].address, timeout=30) as kv:
             await tab.goto(config.gateway.url)
@@ -462,9 +463,10 @@ async def test_new_stores_and_keys_appear_and_a_long_list_offers_to_read_again(t
             await kv.put_many({f"k{number:02}": number for number in range(30)})
             await kv.store("later").put("k", 1)
             await expect(tab.locator("#store")).to_contain_text("later")
-            await expect(tab.locator("#usage tr", has_text="default").locator("td").nth(1)).to_have_text("30")
+            await expect(count).to_have_text("30")
             await expect(rows).to_have_count(20)
             await kv.put("a", 1)
+            await expect(count).to_have_text("31")  # a later count would outdate the refreshed list again
             await expect(note).to_have_text("Page 1. The number of keys has changed.")
             await tab.get_by_role("button", name="Refresh").click()
             await expect(rows.first).to_have_text("a")
@@ -523,6 +525,38 @@ async def test_an_edit_is_discarded_only_after_a_question(page: Page, playground
     await rows.last.click()
     await expect(value).to_have_value("2")
     assert questions == ["Discard your unsaved changes to edited/a?"] * 4
+
+
+@pytest.mark.parametrize("button", ["Save", "Create"])
+async def test_what_is_typed_during_a_write_stays_an_edit(page: Page, playground: RealCluster, button: str) -> None:
+    value, ttl, note = page.locator("#value"), page.locator("#ttl"), page.locator("#key-note")
+    key, may_write = "slow/old" if button == "Save" else "slow/fresh", asyncio.Event()
+
+    async def hold(route: Route) -> None:
+        if route.request.method == "PUT":
+            await may_write.wait()
+        await route.continue_()
+
+    await page.route("**/live/key?*", hold)
+    if button == "Save":
+        await put(playground, {key: 0})
+        await search(page, key, "Open")
+    else:
+        await page.get_by_role("button", name="New key").click()
+        await page.locator("#name").fill(key)
+    await value.fill("1")
+    await page.get_by_role("button", name=button).click()
+    await expect(note).to_have_text("Writing…")
+    await value.fill("12")
+    await ttl.fill("5000")
+    may_write.set()
+    await expect(note).to_contain_text("What you have typed since then is not saved")
+    assert (await value.input_value(), await ttl.input_value()) == ("12", "5000")
+    await page.get_by_role("button", name="Save").click()
+    await expect(note).to_have_text("Saved.")
+    async with kvclient.connect(playground.addresses, consistency="strong", timeout=30) as kv:
+        item = await kv.get(f"app||{key}")
+    assert (item.raw, item.expires_at is not None) == (b"12", True)
 
 
 async def test_text_keeps_its_crlf_and_binary_data_is_abridged(page: Page, playground: RealCluster) -> None:

@@ -165,22 +165,40 @@ export function countDownEditor() {
 
 // -- writing
 
+/** Return the text of each field that differs from what was `sent`. A write can take seconds, and the user may type on. */
+function typedSince(sent) {
+  const typed = {};
+  if (typedValue() !== sent.value) typed.value = $("value").value;
+  if (opened.isTtlEdited && $("ttl").value !== sent.ttl) typed.ttl = $("ttl").value;
+  return typed;
+}
+
+/** Put the result of `typedSince` back into the editor, as an edit of the version that has just been written. */
+function restoreEdit(typed, done) {
+  for (const [id, text] of Object.entries(typed)) $(id).value = text;
+  opened.isTtlEdited = "ttl" in typed;
+  if (isEdited()) report("key-note", "cause", `${done} What you have typed since then is not saved.`);
+}
+
 /** Change the open key on condition of its ETag, or create it. After a failure, the editor keeps what was typed. */
 async function change(method, query, body, done) {
   const mine = opened;
   const { store, key = $("name").value, shown: { etag } } = mine;
   if (mine.isChanging) return; // a second click would conflict with the first
   mine.isChanging = true;
+  const sent = { value: typedValue(), ttl: $("ttl").value };
   report("key-note", "quiet", "Writing…");
   try {
     const response = await request("key", { store, key, ...(etag ? { etag } : { create: true }), ...query }, { method, body });
     const item = response.status === 204 ? {} : await response.json();
     if (opened !== mine) return;
+    const typed = typedSince(sent);
     if (!etag) begin(store, key);
     // The reply to a write counts no replicas. It is overdue, so that the next update reads the key.
     opened.latest = { ...item, at: Date.now() };
     if (!item.etag) opened.whyAbsent = done;
     drawAnswer(opened.latest, done);
+    if (item.etag) restoreEdit(typed, done);
     drawKeyOrigin();
     listeners.onChanged({ isNew: !etag });
   } catch (error) {
