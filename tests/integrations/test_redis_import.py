@@ -474,10 +474,18 @@ def test_the_values_of_a_custom_serializer_are_not_guessed(backend, data, expect
 
 
 @pytest.mark.parametrize("backend", ["django", "django-redis"])
-@pytest.mark.parametrize("data", [b'{"a": 1}', b"\x81\xa1a\x01"], ids=["json", "msgpack"])
+@pytest.mark.parametrize(
+    "data", [b'{"a": 1}', b"\x81\xa1a\x01", b"\xa3Hi.", b"Not now."], ids=["json", "msgpack", "sentence", "text"]
+)
 def test_a_serializer_other_than_pickle_must_be_named(backend, data) -> None:
     with pytest.raises(InvalidRequest, match=r"not in the format pickle.*--serializer"):
         django_entries.convert("k", data, backend, LIMIT, print)
+
+
+@pytest.mark.parametrize("protocol", range(pickle.HIGHEST_PROTOCOL + 1))
+def test_a_pickle_of_any_protocol_is_kept(protocol) -> None:
+    data = pickle.dumps({"é": [1.5, b"\xff", None]}, protocol)
+    assert django_entries.convert("k", data, "django-redis", LIMIT, print)[1] == data
 
 
 def test_a_wrong_serializer_is_refused() -> None:

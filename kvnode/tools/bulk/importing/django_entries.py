@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import pickletools
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -46,6 +47,7 @@ _DECOMPRESSORS: dict[bytes, tuple[str, str, tuple[int, ...]]] = {
 
 A decompressor is given as a tuple of its module name, its class name and its constructor's arguments.
 """
+_PICKLE_HEADER = re.compile(rb"\x80[\x02-\x05]")
 _HERD_MARKER = re.compile(
     rb"(\x80[\x04\x05]\x95.{8}\x8c\x18django_redis\.client\.herd\x94\x8c\x06Marker\x94)\x93\x94\)\x81\x94", re.DOTALL
 )
@@ -88,7 +90,7 @@ def convert(
         note("the values keep their serializer's bytes; give kvnode's cache the same serializer option")
         return key, data
     if serializer == "pickle":
-        if data.endswith(pickle.STOP):
+        if _is_pickle(data):
             return key, data
     elif serializer == "json":
         if text := checked_json(data):
@@ -103,6 +105,20 @@ def convert(
         f"the value is not in the format {serializer}; name the old cache's serializer with --serializer, and check"
         " --convert"
     )
+
+
+def _is_pickle(data: bytes) -> bool:
+    """Return whether `data` has the form of a pickle, without loading it.
+
+    Every pickle ends with a period, but so does a sentence in msgpack. Protocols 0 and 1 have no header to tell them
+    apart, so their opcodes are read.
+    """
+    if _PICKLE_HEADER.match(data):
+        return data.endswith(pickle.STOP)
+    with suppress(ValueError):
+        *earlier, (_, _, stop_at) = pickletools.genops(data)
+        return bool(earlier) and stop_at == len(data) - 1
+    return False
 
 
 def _repickled(data: bytes, loads: Callable[[bytes], object]) -> bytes | None:
