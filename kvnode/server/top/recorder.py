@@ -61,8 +61,8 @@ class _Record:
         calls = self.meter.calls
         sample.load = (calls - self._sampled_calls) * (1.0 + size_bytes / BYTES_PER_LOAD)
         self._sampled_calls = calls
-        # Under light load, the statistics sample every call. These gaps grow quickly to 8, and then with the calls.
-        self.meter.next_sample = calls + min(1 + calls // 2, 8 + calls // 8)
+        # Under light load, the statistics sample every call. These gaps grow quickly to 16, and then with the calls.
+        self.meter.next_sample = calls + min(1 + calls // 2, 16 + calls // 6)
         self.tally.limit_samples()  # first, because thinning replaces the samples, and `finish` adds to this one
         self.tally.samples.append(sample)
         self._latest = sample
