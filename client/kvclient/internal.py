@@ -8,7 +8,7 @@ a name, check whether the public API can do the job. This module defines nothing
 """
 
 from kvclient import recording, runtime
-from kvclient.call_kinds import CALLS, Quorum
+from kvclient.call_kinds import CALLS, Quorum, Shape
 from kvclient.client import CONNECT_TIMEOUT_S, Partitions
 from kvclient.health import (
     SERVING,
@@ -59,7 +59,7 @@ __all__ = [  # noqa: RUF022
     # Read the routing table, and evaluate the nodes' status as `Kv.health` does.
     "SERVING", "Table", "UNRESPONSIVE", "UP", "degraded_nodes", "describe_cause", "evaluate", "partitions_lacking",
     "disk_faults",
-    "CALLS", "Quorum", "default_quorums", "parse_settings", "replicas_needed", "serves_strong_calls",
+    "CALLS", "Quorum", "Shape", "default_quorums", "parse_settings", "replicas_needed", "serves_strong_calls",
     # Work on a whole cluster's data with bounded concurrency.
     "AllReplicas", "BYTES_IN_FLIGHT_MAX", "IN_FLIGHT_MAX", "Partitions", "each",
     # List keys by folder or by pattern.

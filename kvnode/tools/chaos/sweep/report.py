@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple, get_args
 
-from kvclient.internal import CALLS
+from kvclient.internal import CALLS, Shape
 from kvnode.faults.injections import Kind
 from kvnode.faults.sites import shown
 from kvnode.testing.injection.aimed.trace import ANONYMOUS, Aim, Call, SweepSite
@@ -89,13 +89,17 @@ def _reason_of(trial: Trial) -> str:
     """Return the verdict's reason. For a lost reply, first say what that fault did."""
     if (call := _lost_reply(trial)) is None:
         return trial.verdict.reason
-    if call.process != ANONYMOUS:
+    write = "The write"
+    if call.process != ANONYMOUS and CALLS[call.site.method].shape is Shape.BATCH:
+        write = "The write of one key"
+        error = "its result was `OutcomeUnknown`"  # with `raise_errors=False`, the call returns that error
+    elif call.process != ANONYMOUS:
         error = "the call raised `OutcomeUnknown`"
     elif call.site.line.startswith("kvnode"):
         error = "the command exited with code 5"
     else:
         error = f"the gateway answered {'DEADLINE_EXCEEDED' if call.site.line.startswith('gRPC') else 504}"
-    return f"The write was applied, but {error}. {trial.verdict.reason}"
+    return f"{write} was applied, but {error}. {trial.verdict.reason}"
 
 
 def _remedy_of(trial: Trial) -> str:

@@ -177,9 +177,9 @@ def _has_given_up_polling(run: Run, control: Run) -> bool:
     )
 
 
-def _repeats(calls: Iterable[Call]) -> Counter[tuple[str, str]]:
-    """Count the calls by their line and key."""
-    return Counter((call.site.line, call.name) for call in calls)
+def _repeats(calls: Iterable[Call]) -> Counter[tuple[str, str, str]]:
+    """Count the calls by their line and key. A library's different calls for one line of the program are no repeats."""
+    return Counter((call.site.line, call.site.library_line, call.name) for call in calls)
 
 
 def _has_stuck_replacement(run: Run, crash: Hit) -> bool:

@@ -200,6 +200,7 @@ READ = call("get", thread=3)
 LISTING = call("scan", thread=3, name="")
 OTHER_KEY = call("get", thread=3, name="other")
 CREATE = call("create", thread=3, possible=WRITE)
+LIBRARY_CALLS = [Call(20, READ.site._replace(library_line=f"seats.py:{line}"), "key", 7, (3,)) for line in (4, 5, 6)]
 REPEATED_CALLS = {
     "a thread polls for the write": ([*[READ] * 3, RELEASE], [READ], "not tested"),
     "a thread polls a listing": ([*[LISTING] * 3, RELEASE], [LISTING], "not tested"),
@@ -209,6 +210,8 @@ REPEATED_CALLS = {
     "it polls again after the late reply": ([*[READ] * 9, RELEASE], [call("get", at_s=30)] * 9, "not tested"),
     "it polls until the write has ended": ([*[READ] * 9, RIVAL, RELEASE, READ], [RIVAL, READ], "failed"),
     "it polls for a rival that takes the seat": ([*[READ] * 9, RIVAL, RELEASE], [READ] * 9, "failed"),
+    "a library polls": ([*LIBRARY_CALLS[:1] * 3, RELEASE], LIBRARY_CALLS[:1], "not tested"),
+    "a library makes three different calls": ([*LIBRARY_CALLS, RELEASE], LIBRARY_CALLS[:1], "failed"),
     "an auditor keeps sampling": ([*[READ, OTHER_KEY] * 9, RELEASE], [READ, OTHER_KEY] * 8, "failed"),
 }
 
@@ -298,6 +301,13 @@ def test_a_lost_reply_is_explained_with_its_error_and_a_remedy_that_the_caller_c
     [section] = Report("shop.py", str, [trial]).failures()
     assert section.reason == f"The write was applied, but {error}. It went on."
     assert remedy in section.remedy
+
+
+def test_a_batchs_lost_reply_is_said_to_concern_one_key():
+    site = SweepSite("shop.py:2", "put_many")
+    trial = Trial(Aim(site, "lost reply"), Verdict("failed", "It went on."), hit=Call(0, site, process=7))
+    [section] = Report("shop.py", str, [trial]).failures()
+    assert section.reason == "The write of one key was applied, but its result was `OutcomeUnknown`. It went on."
 
 
 def test_the_printed_report_shows_the_programs_line(tmp_path, monkeypatch, capsys):
