@@ -98,3 +98,16 @@ def test_a_delete_during_a_purge_does_not_wait_for_the_former_grace_period() -> 
     replies.release()
     world.run(0.8)  # a row walk would find the key too, but later
     assert not world.register(a, "k").latest.overlay
+
+
+def test_a_delete_just_after_the_removal_of_a_tombstone_is_purged_too() -> None:
+    world, a, _, _, removals = purge_world_at_step(m.PURGE_REMOVE)
+    world.hold_disk(a)
+    removals.release()
+    world.run()
+    world.write("k", None, a)  # the primary has removed its row last, and waits for its disk
+    world.run()
+    assert world.register(a, "k").latest.overlay
+    world.release_disk(a)
+    world.run(0.8)  # a row walk would find the key too, but later
+    assert not world.register(a, "k").latest.overlay

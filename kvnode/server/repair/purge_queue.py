@@ -76,6 +76,8 @@ class TrackedKey:
         """False while a step is in progress. A rewritten key can be in the heaps twice, and then the first counts."""
         self.is_late = False
         """Whether the purge was behind when `pop` last returned this key."""
+        self.has_new_tombstone = False
+        """Whether the key has been deleted since `pop` last returned it, by a client or by the purge itself."""
         self.is_diverged = False
         """Whether some replica has another tombstone, so that a full Paxos round must precede the purge.
 
@@ -198,8 +200,9 @@ class PurgeQueue:
         is_tracked = key in self._tracked
         if not holds_value:
             self._noticed_values.pop(key, None)  # or the tombstone would wait until that value's expiry time
-            if is_tracked:
-                return  # this is usually the purge's own tombstone
+            if is_tracked:  # this is usually the purge's own tombstone
+                self._tracked[key].has_new_tombstone = True
+                return
         due_ms = self.due_ms(key, key_state)
         if due_ms == NEVER_MS:
             return  # an eventual write has replaced the expiring value
@@ -280,6 +283,7 @@ class PurgeQueue:
             if tracked is not None and tracked.is_queued:
                 tracked.is_queued = False
                 tracked.is_late = is_late
+                tracked.has_new_tombstone = False
                 return tracked
 
     def forget(self, key: bytes) -> None:
