@@ -76,11 +76,7 @@ class QuiescenceCheck:
         await self._wait_for_operations()
         if not self._scenario.cluster.compares:
             await self._check_hints_converge()
-        differing = await self._wait_for_convergence(CONVERGENCE_S)
-        if differing.endswith("has an undecided proposal") and self._walk_after_overflow():
-            differing = await self._wait_for_convergence(CONVERGENCE_S)
-        if differing:
-            fail_check("replicas do not converge", differing)
+        await self._check_convergence()
         whole = {host.index for host in self._world.hosts if host.is_serving} - self._nemesis.damaged
         is_kept = len(whole) == len(self._world.members) and self._scenario.cluster.durability == "fsync"
         is_kept = is_kept and not any(change.what == "replace" for change in self._scenario.changes)
@@ -173,6 +169,13 @@ class QuiescenceCheck:
         await self._world.serving()
         if differing := await self._wait_for_convergence(CONVERGENCE_S):
             fail_check("replicas differ after a restart", differing)
+
+    async def _check_convergence(self) -> None:
+        differing = await self._wait_for_convergence(CONVERGENCE_S)
+        if differing.endswith("has an undecided proposal") and self._walk_after_overflow():
+            differing = await self._wait_for_convergence(CONVERGENCE_S)
+        if differing:
+            fail_check("replicas do not converge", differing)
 
     def _walk_after_overflow(self) -> bool:
         """Start the next row walk now on each node that has exceeded `undecided_max`, and return whether one has.
