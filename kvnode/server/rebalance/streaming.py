@@ -448,6 +448,7 @@ class Streaming:
 
         Reply with the same digest if they match, and otherwise with a hash of each local key in the batch.
         """
+        # A stream waits long for the reply, but after the change a former replica gives up after `_CHECK_S`.
         wait_s_max = WAIT_S_MAX if self._view.membership.is_joint else _CHECK_S / 2
         self._check(link, message, self._clock.monotonic_s() + wait_s_max)
 
