@@ -1,6 +1,6 @@
 # A daily backup. Requires kubernetes.yaml, the Secret "kvnode-backup" and the volume claim "kvnode-backups".
 # Set the image in your copy; see docs/how-to/deploy-on-kubernetes.md.
-# Generated from the Helm chart by scripts/deploy/generate.py (checksum c908368a02eff5e8).
+# Generated from the Helm chart by scripts/deploy/generate.py (checksum c825c9a7d0143007).
 apiVersion: batch/v1
 kind: CronJob
 metadata:

@@ -1,6 +1,6 @@
 # The gateway, for programs that use HTTP or gRPC. Requires kubernetes.yaml and the Secret "kvnode-gateway".
 # Set the image in your copy; see docs/how-to/deploy-on-kubernetes.md.
-# Generated from the Helm chart by scripts/deploy/generate.py (checksum 6081847eaf9942c1).
+# Generated from the Helm chart by scripts/deploy/generate.py (checksum 9f98320782fd17c2).
 apiVersion: v1
 kind: Service
 metadata:

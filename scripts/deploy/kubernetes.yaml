@@ -1,6 +1,6 @@
 # A three-node cluster. Requires your image, the ConfigMap "kvnode" and the Secret "kvnode-certs".
 # Set the image in your copy; see docs/how-to/deploy-on-kubernetes.md.
-# Generated from the Helm chart by scripts/deploy/generate.py (checksum 84af380c805da205).
+# Generated from the Helm chart by scripts/deploy/generate.py (checksum 0592517dcd2a6dd3).
 apiVersion: v1
 kind: Service
 metadata:

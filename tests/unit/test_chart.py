@@ -218,6 +218,12 @@ class TestWithHelm:
         events = [each["metadata"]["annotations"]["helm.sh/hook"] for each in objects("plan.yaml", {}).values()]
         assert events == ["pre-upgrade,pre-rollback"] * 2
 
+    def test_the_job_that_checks_an_upgrade_gets_the_key_of_no_node(self):
+        volumes = objects("plan.yaml", {})["Job"]["spec"]["template"]["spec"]["volumes"]
+        (secret,) = (each["secret"] for each in volumes if "secret" in each)
+        assert (secret["secretName"], secret["optional"]) == ("kv-certs", True)
+        assert secret.get("items") == [{"key": file, "path": file} for file in ("ca.pem", "admin.pem", "admin.key")]
+
     def test_fullname_override_replaces_the_name_of_the_release_everywhere(self):
         values = manifests.VALUES | {"prometheus": {"monitor": True, "rules": True}}
         renamed = manifests.render("*", values | {"enabled": True, "fullnameOverride": "shop-kv"}, "shop")

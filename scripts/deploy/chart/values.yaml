@@ -36,7 +36,7 @@ users:  # the chart uses these four, and you can add others
     may: [{ do: backup }]
   gateway:  # also for the Dapr component
     may: [{ do: write, store: statestore }]
-  monitor:  # every user may read the metrics
+  monitor:  # gets the metrics of all stores and users
     may: []
 
 gateway:  # HTTP at https://NAME-gateway:3500, and gRPC on port 50001

@@ -44,13 +44,14 @@ volumeMounts:  # no subPath: subPath mounts do not receive updates
   - { name: certs, mountPath: /etc/kvnode/certs, readOnly: true }
 {{- end }}
 
-{{/* Takes the names of the ConfigMap and the Secret, and whether the Secret is `optional`. */}}
+{{/* Takes the names of the ConfigMap and the Secret, whether the Secret is `optional`, and which `items` to mount, if not all. */}}
 {{- define "kvnode.volumes" -}}
 volumes:
   - name: config
     configMap: { name: {{ .config }} }
   - name: certs
-    secret: { secretName: {{ .secret }}, defaultMode: 288{{ if .optional }}, optional: true{{ end }} }  # 0440
+    secret: { secretName: {{ .secret }}, defaultMode: 288{{ if .optional }}, optional: true{{ end }}
+      {{- with .items }}, items: {{ toJson . }}{{ end }} }  # 0440
 {{- end }}
 
 {{/* Takes the pods' `name`, the `zones`, and whether a rolling update `surges` beyond the number of replicas. */}}

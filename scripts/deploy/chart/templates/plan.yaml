@@ -48,7 +48,10 @@ spec:
             limits: { memory: 512Mi }
           {{- include "kvnode.mounts" . | nindent 10 }}
             - { name: installed, mountPath: /installed, readOnly: true }
+      {{- /* The Job acts as the admin, so it gets none of the nodes' keys. */}}
+      {{- $items := list }}
+      {{- range list "ca.pem" "admin.pem" "admin.key" }}{{ $items = append $items (dict "key" . "path" .) }}{{ end }}
       {{- /* Argo CD also runs the Job before the first installation, when the optional objects may not exist. */}}
-      {{- include "kvnode.volumes" (dict "config" $name "secret" (print $cluster "-certs") "optional" true) | nindent 6 }}
+      {{- include "kvnode.volumes" (dict "config" $name "secret" (print $cluster "-certs") "optional" true "items" $items) | nindent 6 }}
         - name: installed
           configMap: { name: {{ $cluster }}, optional: true }
