@@ -51,6 +51,7 @@ def wait_for_w(address, expected):
             time.sleep(0.1)
 
 
+@pytest.mark.remedy("upgrade every node to 0.13")
 def test_each_store_switches_or_keeps_its_number_through_an_upgrade_and_a_rollback(tmp_path, released):
     nodes = zip(NAMES, plan.free_ports(3), strict=True)
     text = '[cluster]\nname = "c"\n' + "".join(
@@ -69,14 +70,14 @@ def test_each_store_switches_or_keeps_its_number_through_an_upgrade_and_a_rollba
                 assert processes[name].wait() == 0
             processes[name] = subprocess.Popen([sys.executable, "-m", "kvnode", "node", name], env=env, cwd=tmp_path)
             running.callback(running.enter_context(processes[name]).kill)
-        succeed(tmp_path, "status", "--wait", "100")
+        return succeed(tmp_path, "status", "--wait", "100")
 
     with ExitStack() as running:
         restart(NAMES, released)
         assert "keep w = 1 until every node is upgraded" in succeed(tmp_path, *APPLY)
         restart(NAMES, released)  # the nodes now know of the change, so a later difference of their file is an edit
         numbers = {"default": 1, "stated": 1, "raised": 2, "undeclared": 1}
-        restart(NAMES[:2], None)
+        assert "to prevent that, upgrade every node to 0.13" in restart(NAMES[:2], None)
         wait_for_w(address, numbers)
 
         restart(NAMES[2:], None)

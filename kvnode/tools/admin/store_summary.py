@@ -26,15 +26,18 @@ def quorums(fields: Fields) -> dict[str, Any]:
     return {"n": n, "w": w, "r": r, "may_fail": may_fail, "can_lose_writes": can_lose_writes(fields)}
 
 
-def quorum_lines(stores: Mapping[str, Fields]) -> list[str]:
-    """Return a line for the default store's quorums, one for each group of other stores, and their risks."""
+def quorum_lines(stores: Mapping[str, Fields], versions: Iterable[str] = ()) -> list[str]:
+    """Return a line for the default store's quorums, one for each group of other stores, and their risks.
+
+    `versions` has the releases of the nodes, such as "0.13.0".
+    """
     alike: dict[str, list[str]] = {}
     for name in _in_order(stores):
         alike.setdefault(_describe(stores[name]), []).append(name)
     lines = [text if "default" in names else f"{_name_stores(names)}: {text}" for text, names in alike.items()]
     if len(lines) > _LINES_MAX:
         lines = [*lines[:_LINES_MAX], "`kvnode stores` shows the other stores"]
-    return [*lines, *_stopped_by_one_node(stores), *_losing_writes(stores)]
+    return [*lines, *_stopped_by_one_node(stores), *_losing_writes(stores, versions)]
 
 
 def can_lose_writes(fields: Fields) -> bool:
@@ -56,10 +59,14 @@ def _has_weak_q2(fields: Fields) -> bool:
     return is_strong and settings.q2 < settings.majority
 
 
-def _losing_writes(stores: Mapping[str, Fields]) -> Iterator[str]:
+def _losing_writes(stores: Mapping[str, Fields], versions: Iterable[str]) -> Iterator[str]:
     if names := [name for name in _in_order(stores) if can_lose_writes(stores[name])]:
+        has_weak_w = any(map(_has_weak_w, stores.values()))
+        # Release 0.12 reads a file without `w` as w = 1, so removing a larger number first would weaken a store (R257).
+        has_old_node = any(version.startswith("0.12.") for version in versions)
         remedies = {
-            'remove the number for w, so that it is "majority"': any(map(_has_weak_w, stores.values())),
+            "upgrade every node to 0.13, and then remove any number for w": has_weak_w and has_old_node,
+            'remove the number for w, so that it is "majority"': has_weak_w and not has_old_node,
             "raise q2 to a majority": any(map(_has_weak_q2, stores.values())),
             'set durability = "fsync"': any(fields.get("durability") == "os" for fields in stores.values()),
         }

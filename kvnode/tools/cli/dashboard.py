@@ -92,7 +92,7 @@ class DashboardBackend:
         return {
             "cluster": self._config.cluster_name,
             "sizes": {name: store_summary.quorums(fields) for name, fields in settings.items()},
-            "quorums": store_summary.quorum_lines(settings),
+            "quorums": store_summary.quorum_lines(settings, [node.get("version", "") for node in statuses]),
             # The diagnosis is quadratic in the number of nodes, so it must not block the event loop.
             **await asyncio.to_thread(_diagnose, table, statuses, is_local=state is not None),
             "ring": table and {"epoch": table.epoch, "partitions": table.partitions, "arcs": _arcs(table)},
