@@ -33,6 +33,7 @@ from contextlib import (
     contextmanager,
     suppress,
 )
+from dataclasses import replace
 from functools import partial
 from importlib import metadata
 from pathlib import Path
@@ -154,9 +155,11 @@ def _log_tails(directory: Path) -> str:
 
 
 @asynccontextmanager
-async def kvnode(directory: Path, consistency: Consistency = "strong") -> AsyncIterator[Calls]:
-    """Run three kvnode nodes with default settings."""
+async def kvnode(directory: Path, consistency: Consistency = "strong", w: int | None = None) -> AsyncIterator[Calls]:
+    """Run three kvnode nodes with default settings, or with a number for the store's `w`."""
     config = plan.on_free_ports(configuration.local(COPIES, directory))
+    if w is not None:
+        config = replace(config, stores={"default": replace(config.stores["default"], w=w)})
     with daemon.cluster(config):
         async with kvnode_client([node.address for node in config.nodes], consistency) as calls:
             yield calls
@@ -432,10 +435,10 @@ PEERS: Mapping[str, Peer] = {
     "kvnode-default": Peer(
         "kvnode, default", "synced on 2 of 3", "one replica's value", partial(kvnode, consistency="eventual")
     ),
-    "kvnode-quorum": Peer(
-        "kvnode, quorum", "synced on 2 of 3", "the newer of two replicas", partial(kvnode, consistency="quorum")
-    ),
     "kvnode": Peer("kvnode, strong", "synced on 2 of 3", "the latest value", kvnode),
+    "kvnode-w1": Peer(
+        "kvnode, w = 1", "synced on 1 of 3", "one replica's value", partial(kvnode, consistency="eventual", w=1)
+    ),
     "postgres": Peer("PostgreSQL", run=postgres, **_POSTGRES),
     "postgres-merged": Peer("PostgreSQL, merged reads", run=partial(postgres, merges_reads=True), **_POSTGRES),
     "etcd": Peer(

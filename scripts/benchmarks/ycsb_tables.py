@@ -146,8 +146,8 @@ class _Etcd(_CompareAndSwap):
 
 TABLES: Mapping[str, Callable[[Calls], Table]] = {
     "kvnode-default": partial(KvnodeTable, may_be_stale=True),
-    "kvnode-quorum": KvnodeTable,
     "kvnode": KvnodeTable,
+    "kvnode-w1": partial(KvnodeTable, may_be_stale=True),
     "postgres": _Postgres,
     "postgres-merged": _Postgres,
     "glide": _Glide,

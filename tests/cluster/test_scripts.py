@@ -66,7 +66,7 @@ def test_compare_runs_ycsb_and_writes_its_summary(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text("<!-- scripts/compare.py --ycsb --summary writes this: -->\n<!-- until here -->\n")
     small = ["--rounds", "1", "--seconds", "0.5", "--records", "200", "--concurrency", "4", "--summary", page]
-    command = [sys.executable, SCRIPTS / "compare.py", "--ycsb", "A", "E", "F", "--only", "kvnode-quorum", *small]
+    command = [sys.executable, SCRIPTS / "compare.py", "--ycsb", "A", "E", "F", "--only", "kvnode-w1", *small]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert re.search(r"\| kvnode, quorum \(.*\)( \| [\d,.]+){4} / [\d,.]+ \| synced on 2 of 3", page.read_text())
+    assert re.search(r"\| kvnode, w = 1 \(.*\)( \| [\d,.]+){4} / [\d,.]+ \| synced on 1 of 3", page.read_text())
