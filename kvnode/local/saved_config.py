@@ -25,7 +25,8 @@ from kvnode.util import files
 
 _QUORUM_KEYS = ("replicas", "q1", "q2")
 _HEADING = "# kvnode saved this copy of its settings, and overwrites it.\n"
-_FORMER_COMMIT_DELAY_S = 0.02
+_FORMER_LIMITS = {"commit_delay_s": 0.02, "registers_max": 65536, "register_bytes_max": 64 << 20}
+"""The defaults of release 0.12 that have changed."""
 
 
 def save(directory: Path, config: Config) -> None:
@@ -47,9 +48,8 @@ def with_new_defaults(path: Path, copy: Config, requested: Config) -> Config:
         is_former_default = store.w == copy.stores[configuration.DEFAULT_STORE].w == 1
         return replace(store, w=MAJORITY) if is_former_default and written.w == MAJORITY else store
 
-    limits = copy.limits
-    if limits.commit_delay_s == _FORMER_COMMIT_DELAY_S:
-        limits = replace(limits, commit_delay_s=requested.limits.commit_delay_s)
+    outdated = [name for name, former in _FORMER_LIMITS.items() if getattr(copy.limits, name) == former]
+    limits = replace(copy.limits, **{name: getattr(requested.limits, name) for name in outdated})
     return replace(copy, stores={name: switched(store) for name, store in copy.stores.items()}, limits=limits)
 
 

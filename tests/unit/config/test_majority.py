@@ -12,6 +12,7 @@ from kvclient.errors import ConfigError
 from kvnode.config import StoreConfig, local, parse, starter, store_tables
 from kvnode.core.store_record import FileMemory, merge, observe
 from kvnode.local import plan, saved_config, statefile
+from kvnode.local.embedded import LocalCluster
 from kvnode.local.overrides import Overrides, of_options
 from kvnode.local.replication import Replication
 from kvnode.server.storage.data_dir import DataDirectory
@@ -106,12 +107,27 @@ class TestTheSavedCopyOfRelease012:
         self.directory.mkdir()
         (self.directory / statefile.LOCK_FILE).touch()
         old = Replication(w=1).applied_to(local(3, self.directory))
-        old = replace(old, limits=replace(old.limits, commit_delay_s=0.02))
+        limits = replace(old.limits, commit_delay_s=0.02, registers_max=65536, register_bytes_max=64 << 20)
+        old = replace(old, limits=limits)
         (self.directory / statefile.CONFIG_FILE).write_text(old.to_toml())
 
     def test_gets_the_new_defaults(self):
         assert w_of(plan.make()) == {"majority"}
         assert plan.make().limits == local(3).limits
+
+    def local_cluster(self, text):
+        """Return the configuration with which a `LocalCluster` of the saved cluster's file, plus `text`, starts."""
+        file = self.directory.parent / "own.toml"
+        file.write_text(local(3, self.directory).to_toml().partition("[limits]")[0] + text)
+        return LocalCluster(directory=self.directory, config=file)._config(self.directory)
+
+    def test_opens_in_a_local_cluster_with_its_file(self):
+        config = self.local_cluster("")
+        assert (w_of(config), config.limits) == ({"majority"}, local(3).limits)
+
+    def test_takes_the_limits_of_a_local_clusters_file(self):
+        limits = self.local_cluster("[limits]\nregisters_max = 65536\nkey_queue_max = 77").limits
+        assert limits == replace(local(3).limits, registers_max=65536, key_queue_max=77)
 
     def test_gets_them_although_its_ring_differs_from_the_file(self, tmp_path):
         file = tmp_path / "cluster.toml"
