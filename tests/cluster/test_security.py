@@ -410,6 +410,25 @@ async def test_a_removed_user_is_disconnected_on_reload(tmp_path: Path) -> None:
         await kv.close()
 
 
+async def test_a_waiting_watch_learns_nothing_after_its_rule_is_removed(tmp_path: Path) -> None:
+    with run_cluster(tmp_path / "cluster", nodes=1, users=USERS) as cluster:
+        async with await kvclient.connect(cluster.addresses, **credentials_for(cluster.config, "admin")) as admin:
+            shop = await kvclient.connect(cluster.addresses, ca=str(cluster.config.ca), token=TOKEN)
+            link, deadline_s = shop._pool.links["n1"], asyncio.get_running_loop().time() + 60
+            name, epoch = b"users\0ada", shop._pool.table.epoch
+            subscribed = await link.send_request(m.WatchPrefix(0, name, epoch, 0, 60_000), deadline_s)
+            polls = m.Watch(0, name, b"", 60_000), m.WatchPrefix(0, name, epoch, subscribed.subscription, 60_000)
+            replies = [link.send_request(poll, deadline_s) for poll in polls]
+            await shop.status()  # the node reads the requests of a connection in order, so both polls now wait
+
+            users = USERS | {"shop": replace(USERS["shop"], may=())}
+            await asyncio.to_thread(reload, cluster, replace(cluster.config, users=users))
+            await until(lambda: audit_entries(cluster, "reloaded"))
+            await admin.store("users").put("ada", "secret")
+            assert [getattr(reply, "code", reply) for reply in await asyncio.gather(*replies)] == [codes.DENIED] * 2
+            await shop.close()
+
+
 async def test_a_reload_applies_valid_changes_and_never_disables_authentication(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", nodes=1, users=USERS) as cluster:
         config, log = cluster.config, cluster.directory / "logs/n1.log"

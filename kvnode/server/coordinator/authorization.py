@@ -1,12 +1,12 @@
 """Authorization: determine the permissions that a client request needs, check them, and write the audit log (S6, S12).
 
 `core.acl` evaluates the user's rules. A request is authorized once, at the node that receives it from the client; the
-target of a forwarded request does not check it again.
+target of a forwarded request does not check it again. Only a long poll is checked a second time, when it ends.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from kvclient.wire import codes
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
@@ -14,6 +14,7 @@ from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
 from kvnode.core.acl import ADMIN, BACKUP, COUNT, READ, WRITE, User
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import ClientLink
+from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.validation import BadField, parse_steps, parse_transaction
 from kvnode.server.security.audit import Audit
 
@@ -140,6 +141,18 @@ def _transaction_needs(mutate: m.Mutate) -> list[tuple[str, bytes]]:
         ]
     except BadField:
         return [(ADMIN, b"")]
+
+
+def deny_if_revoked(request: Request, name: bytes) -> bool:
+    """Deny a long poll whose user may no longer read `name`, and return whether it was denied (S7).
+
+    A reload may have removed the rule while the poll waited, and the reply would then reveal a later write.
+    """
+    user = None if request.is_forwarded else cast(ClientLink, request.link).user
+    denial = "" if user is None else refusal(user, READ, name)
+    if denial:
+        request.fail(codes.DENIED, denial)
+    return bool(denial)
 
 
 def refusal(user: User, permission: str, name: bytes) -> str:

@@ -26,6 +26,7 @@ from kvnode.core.quorum import Voters
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import RpcTable
+from kvnode.server.coordinator.authorization import deny_if_revoked
 from kvnode.server.coordinator.request import Request, RequestHandlers
 from kvnode.server.coordinator.validation import BadField
 from kvnode.server.replica.register_cache import OnChange, Registers
@@ -206,6 +207,8 @@ class PrefixWatches:
             self._errors.run(request, partial(self._reply, subscription, request))
 
     def _reply(self, subscription: _Subscription, request: Request) -> None:
+        if deny_if_revoked(request, subscription.name):
+            return
         keys = list(islice(subscription.keys, _REPLY_KEYS_MAX))
         start = 3 + len(subscription.store)
         for key in keys:

@@ -18,6 +18,7 @@ from kvnode.core.marks import mark
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.operation import Result, read_operation
 from kvnode.core.model.record import KeyState, expiry_ms
+from kvnode.core.model.row_key import name_of
 from kvnode.core.paxos.quorum_read import local_read_obstacle
 from kvnode.core.paxos.register import exposed_body
 from kvnode.core.read_quorum import may_miss_strong_write, must_include_strong_writes
@@ -25,6 +26,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Rpc, RpcTable, Steps
 from kvnode.server.cluster.timings import RECOVERY_S
 from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.authorization import deny_if_revoked
 from kvnode.server.coordinator.eventual.read_fanout import EventualRead, ReadFanout
 from kvnode.server.coordinator.eventual.watches import Watches
 from kvnode.server.coordinator.read_repair import ReadRepair
@@ -100,6 +102,8 @@ class EventualReads:
 
         def reply() -> None:
             statistics.in_flight += 1
+            if deny_if_revoked(request, name_of(key)):
+                return
             deadline_s = self._clock.monotonic_s() + RECOVERY_S
             if may_continue(self._peers.view, request, placement):
                 errors.run(request, partial(self._read_locally, request, key, placement, deadline_s, is_watch=True))
