@@ -20,6 +20,8 @@ COUNT: Final = "count"
 A user who may write some key of the store may also lock that key, and taking a lock needs a token.
 """
 LOCK_TOKENS: Final = b"\0lock-tokens"
+MONITOR: Final = "monitor"
+"""The name of the user who gets the metrics of all stores and users, whatever its rules are (S14)."""
 
 
 class User(NamedTuple):
@@ -35,6 +37,18 @@ class User(NamedTuple):
     def has_store_access(self, store: str) -> bool:
         """Return whether any of the user's rules covers keys in `store`."""
         return any(name_prefix.startswith(f"{store}\0".encode()) or not name_prefix for name_prefix in self.readable)
+
+    def sees_store_metrics(self, store: str) -> bool:
+        """Return whether the user gets the metrics of `store`, which include its size (S14).
+
+        A user without rules gets those of every store, because such a user exists only to monitor the cluster.
+        """
+        sees_all = self.name == MONITOR or self.may_back_up or not self.readable
+        return sees_all or self.is_allowed(READ, f"{store}\0".encode())
+
+    def sees_user_metrics(self, user: str) -> bool:
+        """Return whether this user gets the totals of the user with the name `user` (S14)."""
+        return self.is_admin or self.name in (MONITOR, user)
 
     def is_allowed(self, action: str, name: bytes = b"") -> bool:
         """Return whether the user may perform an action, such as READ, on a key or key prefix.

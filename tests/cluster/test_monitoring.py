@@ -251,6 +251,40 @@ def test_metrics_require_a_user_and_hot_keys_require_read_access(tmp_path: Path)
         assert sum('bytes_total{user="shop"}' in line and not line.endswith(" 0.0") for line in lines) == 2
 
 
+def test_a_user_gets_the_metrics_of_only_the_stores_and_users_that_it_may_see(tmp_path: Path) -> None:
+    rules = {
+        "admin": (Rule("admin"),),
+        "monitor": (Rule("read", "orders"),),
+        "backup": (Rule("backup"),),
+        "idle": (),
+        "shop": (Rule("write", "statestore"), Rule("read", "default", "shop/")),
+    }
+    users = {name: UserConfig((hash_token(name),), may) for name, may in rules.items()}
+    with run_cluster(tmp_path / "cluster", nodes=1, store={"bytes_max": 2**20}, users=users) as cluster:
+        (url,), ca = urls(cluster), str(cluster.config.ca)
+        context = ssl.create_default_context(cafile=ca)
+
+        def samples(user: str) -> list[Sample]:
+            text = get(url, context, authorization=f"Bearer {user}").text
+            return [each for family in text_string_to_metric_families(text) for each in family.samples]
+
+        for user, store in (("admin", "default"), ("shop", "statestore")):
+            with kvclient.sync.connect(cluster.addresses, ca=ca, token=user) as kv:
+                kv.store(store).put("ada", bytes(2**19))
+        until(lambda: total(samples("admin"), "store_budget_used_ratio", store="default") > 0)
+        time.sleep(FRESH_S)
+        found = {user: samples(user) for user in users}  # the admin is first, so the node has cached its response
+
+    def named(label: str) -> dict[str, set[str]]:
+        return {user: {each.labels[label] for each in found[user] if label in each.labels} for user in users}
+
+    both = {"admin", "shop"}
+    assert named("user") == {"admin": both, "monitor": both, "backup": set(), "idle": set(), "shop": {"shop"}}
+    assert named("store") == dict.fromkeys(users, set(cluster.config.stores)) | {"shop": {"statestore", ""}}
+    # The alert about a nearly full store still fires for a Prometheus that has the token of an application.
+    assert total(found["shop"], "store_budget_used_ratio", store="", when_full="refuse") == pytest.approx(0.5, abs=0.01)
+
+
 def test_at_debug_level_a_node_logs_its_marks_without_keys_or_values(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("KVNODE_LOG_LEVEL", "debug")
     log = tmp_path / "cluster/logs/n1.log"

@@ -17,6 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from kvclient.wire.status import DEGRADED_CAUSES
+from kvnode.core.acl import User
 from kvnode.server.metrics import BOUNDS_S, Histogram
 from kvnode.server.node.node import Node
 from kvnode.server.top.recorder import Recorder
@@ -140,16 +141,23 @@ If a metric's value is a mapping, its name is followed by the name of a label.
 """
 
 
-def render(node: Node) -> str:
-    """Return the node's current metrics in the Prometheus text format."""
-    return generate_latest(_NodeCollector(node)).decode()
+def render(node: Node, user: User | None) -> str:
+    """Return the node's current metrics that `user` may see, or with None all, in the Prometheus text format."""
+    return generate_latest(_NodeCollector(node, user)).decode()
 
 
 class _NodeCollector(Collector):
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, user: User | None) -> None:
         self._node = node
+        self._user = user
 
     def collect(self) -> Iterator[Metric]:
+        for family in self._families():
+            if self._user is not None:
+                _restrict(family, self._user)
+            yield family
+
+    def _families(self) -> Iterator[Metric]:
         stats = self._node.stats()
         statistics = self._node.statistics
         identity = (self._node.config.cluster_name, stats["node"], stats["version"])
@@ -198,6 +206,25 @@ class _NodeCollector(Collector):
             "Event-loop lag, measured as the delay of a periodic timer, in seconds.",
             {(): statistics.lateness},
         )
+
+
+def _restrict(family: Metric, user: User) -> None:
+    """Remove the series of the stores and users that `user` may not see (S14).
+
+    The fullest of the hidden stores keeps its ratio, without its name. Otherwise the alert about budgets would never
+    fire in a Prometheus that has the token of an application.
+    """
+    samples, family.samples = family.samples, []
+    fullest: dict[str, float] = {}
+    for sample in samples:
+        labels = sample.labels
+        if "store" in labels and not user.sees_store_metrics(labels["store"]):
+            if when_full := labels.get("when_full"):
+                fullest[when_full] = max(sample.value, fullest.get(when_full, 0.0))
+        elif "user" not in labels or user.sees_user_metrics(labels["user"]):
+            family.samples.append(sample)
+    for when_full, ratio in fullest.items():
+        family.add_sample(family.name, {"store": "", "when_full": when_full}, ratio)
 
 
 def _user_metrics(clients: Recorder) -> Iterator[Metric]:

@@ -114,15 +114,15 @@ class Authenticator:
         else:
             refusal.add_done_callback(finish)
 
-    def may_scrape(self, address: str, certificate: Mapping[str, Any], token: str, is_tls: bool) -> bool:
-        """Return whether a caller of the metrics port is a known user (S14). Failures are written to the audit log."""
+    def identify_scraper(self, address: str, certificate: Mapping[str, Any], token: str, is_tls: bool) -> User | None:
+        """Return the user who calls the metrics port (S14). For an unknown caller, log the refusal and return None."""
         try:
             user = self._user(certificate_uri(certificate), hash_token(token), is_tls)
         except DeniedError as denied:
             self._audit.refuse("refused", Anonymous(address), f"/metrics: {denied}")
-            return False
+            return None
         self.certificates.note(user.name, certificate)
-        return True
+        return user
 
     def reauthenticate(self, links: Iterable[SocketLink], now_s: float) -> None:
         """Close the links that would no longer pass authentication. `now_s` is this machine's Unix time.
