@@ -11,8 +11,8 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from kvnode.util import socket_owners
-from kvnode.util.socket_owners import CLOSED, End, Lookup, parse_end
+from kvclient.net.addressing import socket_owners
+from kvclient.net.addressing.socket_owners import CLOSED, End, Lookup, parse_end
 from kvnode.util.system import is_wsl
 
 USERS_REMEDY: Final = 'set [security] clients = "users", and give each program a user (docs/how-to/secure.md)'

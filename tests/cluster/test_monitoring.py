@@ -280,7 +280,7 @@ def test_a_user_gets_the_metrics_of_only_the_stores_and_users_that_it_may_see(tm
 
     both = {"admin", "shop"}
     assert named("user") == {"admin": both, "monitor": both, "backup": set(), "idle": set(), "shop": {"shop"}}
-    assert named("store") == dict.fromkeys(users, set(cluster.config.stores)) | {"shop": {"statestore", ""}}
+    assert named("store") == {user: set(cluster.config.stores) for user in users} | {"shop": {"statestore", ""}}
     # The alert about a nearly full store still fires for a Prometheus that has the token of an application.
     assert total(found["shop"], "store_budget_used_ratio", store="", when_full="refuse") == pytest.approx(0.5, abs=0.01)
 

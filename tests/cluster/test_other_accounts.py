@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -143,11 +144,24 @@ def test_the_gateway_of_a_cluster_with_users_runs_only_with_a_token(
         assert http.get("/v1.0/state/statestore/k", headers={"dapr-api-token": TOKEN}).status_code == 204
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_only_a_cluster_that_outlives_its_caller_records_its_ports(
+    config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """S19."""
+    monkeypatch.setenv("HOME", os.getcwd())
+    with daemon.cluster(config):
+        assert not Path(".local").exists()
+    output("up", "--detach", "--no-gateway", "--data-dir", "data")
+    output("down", "--data-dir", "data")
+    assert Path(f".local/state/kvnode/ports/{config.nodes[0].port}").samefile(config.data_dir)
+
+
 def test_a_start_says_if_the_system_cannot_tell_accounts(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("cluster.toml").write_text(config.to_toml())
     Path("site").mkdir()
     Path("site/sitecustomize.py").write_text(
-        "from kvnode.util import socket_owners\nsocket_owners.find_lookup = lambda: None\n"
+        "from kvclient.net.addressing import socket_owners\nsocket_owners.find_lookup = lambda: None\n"
     )
     monkeypatch.setenv("PYTHONPATH", str(Path("site").absolute()), prepend=":")
     assert "cannot tell which account" in output("up", "--detach")

@@ -8,9 +8,9 @@ from contextlib import suppress
 
 import pytest
 
-from kvnode.util import socket_owners
+from kvclient.net.addressing import socket_owners
+from kvclient.net.addressing.socket_owners import End
 from kvnode.util.accounts import AccountCheck
-from kvnode.util.socket_owners import End
 
 NOBODY = 65534
 OTHER_UID = 54321

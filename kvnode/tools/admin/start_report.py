@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from kvclient import ConfigError
+from kvclient.net.addressing import socket_owners
 from kvclient.wire.stores import MAJORITY
 from kvnode.config import DEFAULT_STORE, Config, store_tables
 from kvnode.local import discovery, edits, plan, statefile
 from kvnode.tools.admin import in_effect, output, pending_edits, probe, store_summary, target
-from kvnode.util import accounts, socket_owners
+from kvnode.util import accounts
 from kvnode.util.sanitize import sanitize_line
 
 

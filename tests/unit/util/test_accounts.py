@@ -19,9 +19,10 @@ import pytest
 from support.accounts import NOBODY, OTHER_UID, needs_ipv6
 from support.skips import needs_root
 
-from kvnode.util import accounts, socket_owners, system
+from kvclient.net.addressing import socket_owners
+from kvclient.net.addressing.socket_owners import CLOSED, End, Lookup, ProcessSearch, ask_kernel, parse_end, read_tables
+from kvnode.util import accounts, system
 from kvnode.util.accounts import CALLER_GONE, AccountCheck
-from kvnode.util.socket_owners import CLOSED, End, Lookup, ProcessSearch, ask_kernel, parse_end, read_tables
 
 linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 OF_LINUX = [pytest.param(ask_kernel, marks=linux), pytest.param(read_tables, marks=linux)]

@@ -251,7 +251,9 @@ class DirectPool:
             if welcome is None and not connection.is_broken:
                 return
             self._unwatch(connection)
-            if welcome is None or any(welcome.get(name) != link.welcomed.result().get(name) for name in _IDENTITY):
+            expected = link.welcomed.result()
+            is_same_node = welcome is not None and all(welcome.get(name) == expected.get(name) for name in _IDENTITY)
+            if not is_same_node or not connection.is_trusted(link.address.port):
                 connection.close()
                 node.not_before_s = monotonic_s() + RETRY_S
                 return

@@ -18,6 +18,7 @@ from typing import Any, Final, cast
 
 from kvclient.net.addressing import threads
 from kvclient.net.addressing.credentials import Credentials
+from kvclient.net.addressing.own_ports import why_untrusted
 from kvclient.net.connections.framing import WELCOME_BYTES_MAX, read_replies
 from kvclient.net.connections.replies import LOST, UNSENT, Reply
 from kvclient.runtime import monotonic_s
@@ -97,6 +98,11 @@ class DirectConnection(asyncio.Protocol):
     def is_broken(self) -> bool:
         """True if the connection can carry no further request."""
         return self._raw.is_broken
+
+    def is_trusted(self, port: int) -> bool:
+        """Return whether the server at `port`, which has sent its WELCOME, may get requests (S19)."""
+        has_tls = self._outer is not self
+        return has_tls or not why_untrusted(self._socket, port)
 
     def close(self) -> None:
         """Close the socket. Idempotent."""

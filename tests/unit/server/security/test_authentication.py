@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 from support.accounts import OTHER_UID
 
+from kvclient.net.addressing.socket_owners import CLOSED
 from kvclient.wire import codes
 from kvnode.config import local
 from kvnode.server.security.audit import Audit
 from kvnode.server.security.authentication import Authenticator
 from kvnode.util.accounts import AccountCheck
-from kvnode.util.socket_owners import CLOSED
 
 ENDS = "Jan  5 09:00:00 2030 GMT"
 

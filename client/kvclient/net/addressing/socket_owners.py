@@ -1,7 +1,8 @@
 """Ask the operating system which account owns a TCP socket on this machine, as an ident server does (RFC 1413).
 
 Both ends of a loopback connection are local sockets. A server on 127.0.0.1:7401 whose peer is 127.0.0.1:50000
-therefore finds its caller by looking up the socket from port 50000 to port 7401.
+therefore finds its caller by looking up the socket from port 50000 to port 7401. A client finds its
+server in the same way.
 
 - `ask_kernel` is for Linux, and takes constant time.
 - `read_tables` is for Linux without netlink, as under gVisor or our systemd unit. Its time grows with the sockets.
@@ -76,8 +77,9 @@ def ask_kernel(own: End, peer: End) -> int | None:
     ends = _ENDS.pack(own.port, peer.port, own.address, peer.address)
     request = _REQUEST.pack(family, socket.IPPROTO_TCP, _ALL_STATES, ends, _LOOPBACK_INTERFACE, _NO_COOKIE)
     with socket.socket(_AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink:
+        netlink.setblocking(False)
         netlink.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST) + request)
-        reply = netlink.recv(_REPLY_BYTES_MAX, socket.MSG_DONTWAIT)
+        reply = netlink.recv(_REPLY_BYTES_MAX)
     _, kind, _ = _HEADER.unpack_from(reply)
     if kind == _NLMSG_ERROR:
         number = -_ERROR.unpack_from(reply, _HEADER.size)[0]
@@ -140,7 +142,7 @@ class ProcessSearch:
 
     def __call__(self, own: End, peer: End) -> int | None:
         """Return the owner of the socket from `own` to `peer`."""
-        import psutil  # late, because only macOS installs it
+        import psutil  # late, because only kvnode installs it, on macOS, and a client never uses this lookup
 
         newest_first = reversed(psutil.pids())
         for pid in dict.fromkeys([*self._recent, *newest_first]):
