@@ -27,8 +27,8 @@ MISPLACED_HEADERS = frozenset(
     }
 )
 """Option names that callers send as headers by mistake. A write that has one of them is rejected."""
-_PROXY_HEADERS = (b"forwarded", b"via", b"x-forwarded-", b"x-real-ip")
-"""The names and name prefixes of the HTTP headers that proxies add to a request."""
+_PROXY_HEADER = re.compile(rb"(?:forwarded|via|x-forwarded|x-real-ip)(?:-.*)?")
+"""Matches the names of the HTTP headers that proxies add to a request."""
 NO_OPTIONS = RequestOptions()
 _MAX_AGE = re.compile(r"(?:^|[ ,])max-age=([0-9]{1,9})(?:$|[ ,])")
 CONNECTION = "kvnode.connection"
@@ -179,4 +179,4 @@ def _unquoted(etag: str) -> str:
 
 def proxy_header(scope: Scope) -> str:
     """Return the name of a header that a proxy has added to the request, or "" if it has none."""
-    return next((name.decode("latin-1") for name, _ in scope["headers"] if name.startswith(_PROXY_HEADERS)), "")
+    return next((name.decode("latin-1") for name, _ in scope["headers"] if _PROXY_HEADER.fullmatch(name)), "")

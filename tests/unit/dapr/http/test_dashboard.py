@@ -13,6 +13,7 @@ from kvnode.dapr.errors import StateError
 from kvnode.dapr.http.dashboard import error_rate, latency_delta, node_p99_ms, p99_ms, visible_hot_keys, visible_usage
 from kvnode.dapr.http.key_browser import Visibility
 from kvnode.dapr.http.node_events import node_events
+from kvnode.dapr.http.request import proxy_header
 from kvnode.dapr.settings import DaprStore, GatewaySettings
 
 SETTINGS = GatewaySettings((), "c", {"shop": DaprStore("shop", "a", "app||"), "bare": DaprStore("bare", "b")})
@@ -86,6 +87,10 @@ def test_a_request_through_a_proxy_sees_only_the_gateways_stores() -> None:
     assert not whole.for_request({**direct, "http_version": "1.0"}).is_whole_cluster
     for name in (b"forwarded", b"via", b"x-forwarded-for", b"x-forwarded-proto", b"x-real-ip"):
         assert not whole.for_request({**direct, "headers": [(name, b"")]}).is_whole_cluster
+
+
+def test_a_header_that_only_starts_like_that_of_a_proxy_is_the_callers_own() -> None:
+    assert proxy_header({"headers": [(b"viaduct-trace", b"1")]}) == ""
 
 
 def test_the_error_rate_covers_the_time_between_two_reports_of_one_process() -> None:
