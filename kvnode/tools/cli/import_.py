@@ -96,7 +96,7 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
     callback=_checked_ttl,
     metavar="SECONDS|never",
     help="Time to live of the entries that do not say when they expire. Of etcd's keys, only those with a lease get"
-    " it. Default: the URL's ttl, or else the store's setting.",
+    " it. Default: the store's setting.",
 )
 @click.option(
     "--delimiter",
@@ -134,7 +134,7 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
     type=click.Choice(["eventual", "quorum", "strong"]),
     default="strong",
     show_default=True,
-    help="Consistency level of the writes; a URL can change the default.",
+    help="Consistency level of the writes.",
 )
 @click.option(
     "--concurrency", type=click.IntRange(1, 4096), default=64, show_default=True, help="Number of concurrent writes."
@@ -198,17 +198,8 @@ def import_(
     """
     from kvnode.tools.bulk.importing import formats, importer, tables
 
-    source_of = click.get_current_context().get_parameter_source
-    in_url = cluster.target.options
-    choices |= {
-        name: in_url[name]
-        for name in ("ttl", "consistency")
-        if name in in_url and source_of(name) is ParameterSource.DEFAULT
-    }
-    if choices["ttl"] is not None:
-        parse_ttl_ms(choices["ttl"])  # otherwise every entry would be blamed for the URL's TTL
-    tried_s = in_url.get("timeout", importer.TIMEOUT_S) if cluster.timeout is None else cluster.timeout
-    others = source_of("store") is not ParameterSource.COMMANDLINE
+    tried_s = cluster.timeout or cluster.target.options.get("timeout", importer.TIMEOUT_S)
+    others = click.get_current_context().get_parameter_source("store") is not ParameterSource.COMMANDLINE
     columns = tables.Columns(
         tuple(dict.fromkeys(key_column)), value_column, not no_header, quoting, expiry_column, delimiter
     )
