@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Iterator, Mapping, Set
+from datetime import datetime
 from math import isfinite, isnan
 from typing import Any, Final, NamedTuple
 
@@ -59,6 +60,10 @@ def changes(written: Any, read: Any, path: str = "value") -> Iterator[Change]:
             yield from [Change(inner, part, other)] if other is _MISSING else changes(part, other, inner)
     elif isinstance(written, Set) and isinstance(read, Set | list):
         yield from _set_changes(written, read, path)
+    elif isinstance(written, datetime) and isinstance(read, datetime):
+        # In the hour that a zone repeats or skips, `==` is False for every time of another zone (PEP 495).
+        if not (is_equal(written, read) or written.isoformat() == read.isoformat()):
+            yield Change(path, written, read)
     elif not (is_equal(written, read) or _is_nan(written, read) or _lacks_equality(written, read)):
         yield Change(path, written, read)
 

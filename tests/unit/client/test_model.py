@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 from dataclasses import dataclass, field, replace
-from datetime import date
+from datetime import date, datetime, timedelta, tzinfo
 from math import inf, nan
 from typing import Any, Literal, TypedDict
 
@@ -140,6 +140,24 @@ async def test_a_secret_is_refused_unless_its_model_serializes_it(kv):
     reveal = pydantic.field_serializer("token")(lambda self, token: token.get_secret_value())
     login = pydantic.create_model("Login", token=(type(text), ...), __validators__={"reveal": reveal})
     assert (await kv.store("logins", model=login).put("k", login(token=text))).value.token == text
+
+
+class EndOfSummerTime(tzinfo):
+    """A zone during the hour that it repeats, like `ZoneInfo("Europe/Berlin")` at 02:30 on 27 October 2024."""
+
+    def utcoffset(self, moment):
+        return timedelta(hours=1 if moment.fold else 2)
+
+
+@pytest.mark.parametrize("fold", [0, 1])
+async def test_a_time_in_the_repeated_hour_of_its_zone_is_stored(kv, fold):
+    @dataclass
+    class Order:
+        placed: datetime
+
+    placed = datetime(2024, 10, 27, 2, 30, tzinfo=EndOfSummerTime(), fold=fold)
+    item = await kv.store("orders", model=Order).put("k", Order(placed))
+    assert item.value.placed.timestamp() == placed.timestamp()
 
 
 async def test_any_other_difference_is_refused(kv):
