@@ -134,8 +134,9 @@ def test_without_a_majority_a_default_write_fails_promptly_and_names_w_1():
         await asyncio.sleep(0.1)
         for write in (one.put("k", 1), one.delete("k"), one.store("sets").add("k", "tea")):
             began = sim.now
-            with pytest.raises(kvclient.QuorumUnreachable, match=r"With w = 1.* can be lost") as failure:
+            with pytest.raises(kvclient.QuorumUnreachable, match=r"With w = 1 in a store's.* can be lost") as failure:
                 await write
+            assert "in the call" not in str(failure.value)  # such a put can lose to the key's earlier default put
             assert failure.value.outcome == "not applied"
             assert sim.now - began < 0.5
         assert await values(one, ["k"]) == ["old"]

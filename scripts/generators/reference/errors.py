@@ -23,7 +23,7 @@ REMEDIES = {
     "OutcomeUnknown": "[Repeat the call with its operation id](../tutorial/python-client.md"
     "#handle-errors-and-outcomeunknown), or read the key strongly.",
     "Overloaded": "Send fewer requests at once, or free disk space; the message says which limit was reached.",
-    "QuorumUnreachable": "Bring back the nodes that `kvnode status` names. Default reads and `w=1` still work.",
+    "QuorumUnreachable": "Bring back the nodes that `kvnode status` names. Default reads and `w = 1` stores work.",
     "StoreFull": "Delete keys, or [raise the budget or let the store evict](../how-to/limit-store-size.md).",
 }
 

@@ -33,9 +33,10 @@ Request = TypeVar("Request", bound=Mutate | Write | Merge)
 State = TypeVar("State", bound=Enum)
 
 ONE_COPY_REMEDY = (
-    'A default write needs a majority of the replicas. With w = 1 at the level "eventual", in the call or in the'
-    " store's settings, a write needs only one, but it can be lost after it was acknowledged"
+    "A default write needs a majority of the replicas, so bring back the missing nodes. With w = 1 in a store's"
+    ' settings, a write at the level "eventual" needs only one, but it can be lost after it was acknowledged'
 )
+"""It does not advise `w=1` in the call, because such a put can lose to an earlier default put of its key."""
 
 
 class WriteAttempts(ABC, Generic[Request, State]):
