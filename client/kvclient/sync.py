@@ -979,8 +979,8 @@ class Store(StoreHandle[V], GuessedMethods):
         computations have ended without a stored result, all callers that waited for them compute concurrently.
 
         If the key exists, the call costs one `get` at the store's consistency level. A computed result is stored
-        strongly, and only if the key is still missing. A `delete` of the key or a `delete_prefix` while `function` runs
-        prevents the result from being stored, if it waits for a majority, as it does by default.
+        strongly, and only if the key is still missing. A `delete`, `pop` or `delete_prefix` of the key while `function`
+        runs prevents the result from being stored, if it waits for a majority, as it does by default.
         """
         if is_async_def(function):
             raise InvalidRequest("get_or_compute() of kvclient.sync takes a plain function, not an async one")

@@ -707,3 +707,18 @@ def test_each_fault_has_a_row_beside_the_healthy_time():
         ("n1 slowed by 1 s", "0", "0", "none"),
     ]
     assert 1 <= float(rows[1][-2].removesuffix(" s")) < 2
+
+
+@pytest.mark.slow
+def test_a_pop_that_discards_a_computation_is_recorded_as_a_delete_too():
+    async def program(sim, ada, bob):
+        async def build():
+            assert await bob.pop("page") is None
+            return "outdated"
+
+        await ada.get_or_compute("page", build)
+        assert await bob.pop("other") is None
+
+    history = history_of(program)
+    history.check().assert_passed(allow_anomalies=False)
+    assert [entry.method for entry in history._ended.entries if entry.f == "delete"] == ["pop"]

@@ -4,7 +4,7 @@ A missing value is computed under a lock. Within one client, only one caller at 
 that finds it held watches it, and reads the value again once it is free. It also watches the key, which any writer
 may fill. The client does not join the lock's queue, because queued waiters would be woken one by one. The lock needs no
 fencing token, because the result is written only if the key has not changed (`ops.updates.fill_lease`).
-`delete_prefix` finds the computations by their locks.
+`delete_prefix` and `pop` find the computations by their locks.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from functools import partial
 from inspect import isawaitable
 from typing import Final, NamedTuple, cast
 
-from kvclient import runtime, tasks
+from kvclient import tasks
 from kvclient.errors import InvalidRequest, KvError, LockNotAcquired
 from kvclient.item import Item, V
 from kvclient.ops.locks import lock
@@ -35,7 +35,7 @@ from kvclient.wire.lock_keys import computation_key, is_abbreviated
 from kvclient.wire.values import NO_VERSION
 
 FAILURES_MAX: Final = 2
-"""After this many computations have ended without a value, a waiter computes without the shared lock (R206).
+"""After this many computations have ended without a value, a waiter computes without the lock (R206).
 
 With 1, a single crash or invalidation would cause a stampede.
 """
@@ -106,8 +106,8 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         computations have ended without a stored result, all callers that waited for them compute concurrently.
 
         If the key exists, the call costs one `get` at the store's consistency level. A computed result is stored
-        strongly, and only if the key is still missing. A `delete` of the key or a `delete_prefix` while `function` runs
-        prevents the result from being stored, if it waits for a majority, as it does by default.
+        strongly, and only if the key is still missing. A `delete`, `pop` or `delete_prefix` of the key while `function`
+        runs prevents the result from being stored, if it waits for a majority, as it does by default.
         """
         call = Computation(key, function, ttl, wait, lock_ttl, max_age, timeout)
         if (item := await self._look_up(call)) is not None:
@@ -138,7 +138,7 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         """A context manager that waits until a missing key has a value, or until this caller may compute the value.
 
         It yields the item if another caller has computed it. Otherwise it yields the `FillLease` that stores the
-        result, and holds a lock until the block ends.
+        result, and holds the lock, if it has taken it, until the block ends.
         """
         holder = call.key if is_abbreviated(call.key) else None  # `delete_prefix` needs the whole key
         request = self._lock_request(computation_key(call.key), call.lock_ttl, call.wait, holder)
@@ -151,10 +151,7 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
             async with AsyncExitStack() as held:
                 found: Item[V] | FillLease | None
                 if failures == FAILURES_MAX:
-                    own = computation_key(call.key, int.from_bytes(runtime.random_bytes(4)) or 1)
-                    found = await self._begin_computing(
-                        held, call, await self._try_lock(held, request._replace(key=own))
-                    )
+                    found = await self._begin_computing(held, call, None)
                 elif name in turns:
                     found = await self._wait_for_other(call, turn, until_s)
                 else:
@@ -170,8 +167,9 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         self, held: AsyncExitStack, turn: Turn, call: Computation, request: lock.LockRequest, until_s: float | None
     ) -> Item[V] | FillLease | None:
         """Take the lock and begin to compute, or wait for its holder and read the key."""
+        hold = lock.hold(self._context, self._plain(), request._replace(wait_s=0.0, is_fenced=False))
         try:
-            own = await self._try_lock(held, request)
+            own = await held.enter_async_context(hold)
         except LockNotAcquired as refusal:
             holder = refusal.current
         else:
@@ -183,15 +181,13 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
             turn.saw_computation = not _is_same_holder(holder, current)
         return item
 
-    async def _try_lock(self, held: AsyncExitStack, request: lock.LockRequest) -> Holder:
-        """Take a lock until `held` ends. Raises LockNotAcquired at once if it has another holder."""
-        hold = lock.hold(self._context, self._plain(), request._replace(wait_s=0.0, is_fenced=False))
-        return await held.enter_async_context(hold)
-
-    async def _begin_computing(self, held: AsyncExitStack, call: Computation, holder: Holder) -> Item[V] | FillLease:
+    async def _begin_computing(
+        self, held: AsyncExitStack, call: Computation, holder: Holder | None
+    ) -> Item[V] | FillLease:
         name = self._defaults.row_name(call.key)
         timeout_s = self._defaults.timeout(call.timeout)
-        fill_lease = FillLease(self._context, self._seen, name, timeout_s, lambda: holder.loss._is_over)
+        lock_left_s = None if holder is None else partial(_left_s, holder)
+        fill_lease = FillLease(self._context, self._seen, name, timeout_s, lock_left_s)
         await held.enter_async_context(fill_lease.observed())
         item = await self._read_again(call)  # another caller may have just finished
         if (observer := self._context.hook.observer) is not None:
@@ -279,6 +275,10 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
             return self._present(item)
         current = await self._read_again(call)
         return self._present(new_item(key, NO_VERSION, create.content, (0, 0), None)) if current is None else current
+
+
+def _left_s(holder: Holder) -> float:
+    return 0.0 if holder.loss._is_over else holder.loss.remaining_s
 
 
 def _is_same_holder(one: Item | None, other: Item | None) -> bool:

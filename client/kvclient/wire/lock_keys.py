@@ -11,7 +11,7 @@ TOKENS: Final = "lock-tokens"
 
 _QUEUE_MARK: Final = "\x1flock-queue"
 _QUEUE_SUFFIX: Final = re.compile(_QUEUE_MARK + r"(/[0-9a-f]{16})?\Z")
-_COMPUTATION_SUFFIX: Final = re.compile(_QUEUE_MARK + r"/0{8}[0-9a-f]{8}\Z")
+_COMPUTATION_SUFFIX: Final = re.compile(_QUEUE_MARK + r"/0{15}[01]\Z")
 _STEM_BYTES_MAX: Final = 960
 """Maximum number of bytes that are copied from a lock's key into the internal keys that track its waiters.
 
@@ -43,17 +43,21 @@ def presence_key(lock: str, client: str) -> str:
     return f"{queue_key(lock)}/{client}"
 
 
-def computation_key(key: str, number: int = 0) -> str:
-    """Return the key of a lock that `get_or_compute` holds while it computes `key`.
+def computation_key(key: str) -> str:
+    """Return the key of the lock that `get_or_compute` holds while it computes `key`.
 
-    Callers share the lock with the `number` 0, and a lock of one caller has a random number below 2**32. It is named
-    like the internal keys of a lock's queue, so scans hide it.
+    It is named like the internal keys of a lock's queue, so scans hide it, and no store evicts it.
     """
-    return presence_key(key, f"{number:016x}")
+    return presence_key(key, f"{0:016x}")
+
+
+def marker_key(key: str) -> str:
+    """Return the key that shows that callers may be computing `key` without its lock (R206)."""
+    return presence_key(key, f"{1:016x}")
 
 
 def computed_key(lock: str) -> str | None:
-    """Return the key, possibly abbreviated, for which `lock` is a `computation_key`, or None if it is another key."""
+    """Return the key, possibly abbreviated, whose `computation_key` or `marker_key` is `lock`, or else None."""
     found = _COMPUTATION_SUFFIX.search(lock) if _QUEUE_MARK in lock else None
     return None if found is None else lock[: found.start()]
 

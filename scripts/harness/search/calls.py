@@ -330,6 +330,20 @@ async def _touch(call: Call) -> None:
 
 
 async def _pop(call: Call) -> None:
+    delete_absent = call._store._delete_absent
+
+    async def recorded_delete(*arguments: Any) -> Item | None:
+        """Record the tombstone that discards a computation (R205)."""
+        call.begin("delete", call.key)
+        try:
+            found = await delete_absent(*arguments)
+        except KvError as error:
+            call.end(call.key, error)
+            raise
+        (call.end if found is None else call.discard)(call.key)
+        return found
+
+    setattr(call._store, "_delete_absent", recorded_delete)  # noqa: B010
     call.begin("pop", call.key)
     item = await call.send(call.key)
     call.end_with(call.key, _value_and_etag(item)[0], result=item is not None)

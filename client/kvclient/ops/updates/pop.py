@@ -3,21 +3,30 @@
 Only one delete can match an ETag, and it is retried under one operation id (R23), so exactly one caller gets each
 value. The nodes cannot do this in one step, because the table in which they remember outcomes for retries has no space
 for the value.
+
+A pop that finds no value normally writes nothing, so that polling costs no writes and hides no eventual put. Only a key
+that `get_or_compute` is computing gets a tombstone, which keeps the outdated result from being stored (R205).
 """
 
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, KvError, advise_without_id
 from kvclient.item import Item
 from kvclient.ops.requests import results, strong_write
+from kvclient.ops.requests.batch import each
 from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.requests.first_error import raise_first_error
 from kvclient.ops.requests.mutation import Mutation
+from kvclient.ops.requests.read import strong_body
 from kvclient.ops.updates.update import RACE_PAUSE_S
 from kvclient.state.session import SessionVersions
-from kvclient.wire.client_messages import CHECK_ETAG, DELETE, Applied
+from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, DELETE, Applied, Conflict
+from kvclient.wire.lock_keys import computation_key, marker_key
+from kvclient.wire.values import body_is_absent
 
 
 async def take(
@@ -34,11 +43,7 @@ async def take(
             late = DeadlineExceeded(f"{item.key!r:.80} could not be popped in time, after {races} conflicts: try again")
             raise context.pool.stalls.explain(late)
         change = Mutation(name, DELETE, CHECK_ETAG, item.etag, w=w)
-        try:
-            reply, _ = await strong_write.mutate(context, change, left_s)
-        except KvError as error:
-            advise_without_id(error, "read the key to check")
-            raise
+        reply = await _delete(context, change, left_s)
         if isinstance(reply, Applied):
             results.version_applied(seen, item.key, change, reply)
             return item
@@ -47,3 +52,31 @@ async def take(
         if item is not None and races > 1:
             await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / races)
     return None
+
+
+async def is_being_computed(context: ClientContext, prefix: bytes, key: str, deadline_s: float) -> bool:
+    """Return whether a `get_or_compute` may be computing `key`, in the store whose names start with `prefix`."""
+    names = [prefix + computation_key(key).encode(), prefix + marker_key(key).encode()]
+    bodies = raise_first_error(await each(names, partial(strong_body, context, deadline_s=deadline_s, value=False)))
+    return not all(map(body_is_absent, bodies.values()))
+
+
+async def delete_absent(
+    context: ClientContext, seen: SessionVersions, key: str, name: bytes, deadline_s: float, w: int
+) -> Item | None:
+    """Give a key without a value a new tombstone, and return None. If the key has a value, only return its item."""
+    change = Mutation(name, DELETE, CHECK_ABSENT, w=w)
+    reply = await _delete(context, change, max(0.001, deadline_s - context.loop.time()))
+    if isinstance(reply, Conflict):
+        return results.current_item(seen, key, change, reply)
+    results.version_applied(seen, key, change, reply)
+    return None
+
+
+async def _delete(context: ClientContext, change: Mutation, timeout_s: float) -> Applied | Conflict:
+    try:
+        reply, _ = await strong_write.mutate(context, change, timeout_s)
+    except KvError as error:
+        advise_without_id(error, "read the key to check")
+        raise
+    return reply

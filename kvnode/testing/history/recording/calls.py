@@ -71,6 +71,7 @@ class CallObserver:
             setattr(store, method, self._wrap_one_key(store, method))
         for method in OTHERS:
             setattr(store, method, self._wrap_other(store, method))
+        setattr(store, "_delete_absent", partial(self._delete_absent, store._delete_absent))  # noqa: B010
         store._recorded = tuple(getattr(store, method) for method in batched)
 
     def _wrap_one_key(self, store: Store, method: str) -> Callable[..., Any]:
@@ -178,6 +179,18 @@ class CallObserver:
             if (record := recorder.hold(name, holder, origin, asked_ns)) is not None:
                 stack.callback(recorder.leave, record)
             yield holder
+
+    async def _delete_absent(
+        self, real: Callable[..., Awaitable[Item | None]], key: str, name: bytes, deadline_s: float
+    ) -> Item | None:
+        """Record the tombstone with which a `pop` discards a computation, because it can hide an eventual put."""
+        with self.recorder.begin("pop", "delete", name) as pending:
+            found = await real(key, name, deadline_s)
+        if found is None:
+            pending.end()
+        else:
+            pending.discard()
+        return found
 
     def computation(self) -> Callable[[Mutation, Step[Item | None]], Awaitable[Item | None]]:
         """Record the write of `get_or_compute`. It begins with the function, because a later delete voids it."""

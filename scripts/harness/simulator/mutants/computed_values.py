@@ -5,10 +5,11 @@ test_get_or_compute.py, test_computed_versions.py and test_placeholders.py catch
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any
 
 from kvclient.ops.listings import delete_listing
-from kvclient.ops.updates import fill_lease
+from kvclient.ops.updates import fill_lease, pop
 from kvclient.store import computed
 from kvclient.wire.values import TOMBSTONE
 from kvnode.core.paxos.key_state import WorkingState
@@ -81,11 +82,23 @@ def delete_prefix_ignores_computations(patch: Patcher) -> None:
     patch.setattr(delete_listing, "computing", no_keys)
 
 
+def pop_ignores_computations(patch: Patcher) -> None:
+    async def never(*arguments: object) -> bool:
+        return False
+
+    patch.setattr(pop, "is_being_computed", never)
+
+
+def a_write_outlasts_its_lock(patch: Patcher) -> None:
+    left_s = computed._left_s
+    patch.setattr(computed, "_left_s", lambda holder: inf if left_s(holder) > 0 else 0.0)
+
+
 def a_result_is_sent_without_its_lock(patch: Patcher) -> None:
     begin = fill_lease.FillLease.__init__
 
     def mutated(lease: Any, *arguments: Any, **options: Any) -> None:
         begin(lease, *arguments, **options)
-        lease._is_lock_lost = lambda: False
+        lease._lock_left_s = lambda: inf
 
     patch.setattr(fill_lease.FillLease, "__init__", mutated)
