@@ -48,7 +48,11 @@ class Outage:
         """Return the error for a call whose timeout has expired while it waited for a node."""
         return self._error("not connected to any node")
 
+    def describe_failures(self) -> str:
+        """Return why the latest connection attempts have failed, or "" if none has."""
+        return "; ".join(str(failure) for failure in self.failures.values())
+
     def _error(self, text: str) -> NotConnected:
         stall = "" if self.stalls is None else self.stalls.describe()
-        reasons = "; ".join(str(reason) for reason in (*self.failures.values(), stall) if reason)
+        reasons = "; ".join(reason for reason in (self.describe_failures(), stall) if reason)
         return NotConnected(f"{text}: {reasons or 'check that the cluster is running'}")
