@@ -49,7 +49,7 @@ async def test_founders_without_the_backup_are_advised_to_restore_it(world):
     for index, content in enumerate((backup(), None, None)):
         start_from(world, index, content)
     for index in (1, 2):
-        assert "with the same `--restore FILE`" in await problems()
+        assert "with the same `--restore FILE` and the same cluster file" in await problems()
         world.crash(index)
         start_from(world, index, backup())
     assert not await problems()

@@ -187,7 +187,10 @@ def _load_ca(config: Config, missing: Iterable[str] = ()) -> tuple[Key, x509.Cer
             " CA and its key is not here; get them from that CA"
         )
     if not path.exists() and config.ca.exists():
-        raise ConfigError(f"the CA key {path} is missing; run this command on the machine where the CA was created")
+        raise ConfigError(
+            f"the CA key {path} is missing; run `kvnode certs` on the machine where the CA was created, and copy the"
+            " new certificates from there, but not that key"
+        )
     if not path.exists():
         _create_ca(config)
     if problem := diagnosis.key_problem(path):

@@ -300,6 +300,22 @@ def find_directory(config: Path | None, data_dir: Path | None) -> Path:
     return (_load(path).data_dir if path else plan.DEFAULT_DATA_DIR).absolute()
 
 
+def find_directory_to_control(config: Path | None, data_dir: Path | None, remedy: str) -> Path:
+    """Return the directory of the local cluster whose processes a command controls.
+
+    If the cluster file describes several hosts, `kvnode up` cannot help, so this raises LocalError with `remedy`.
+    """
+    directory = find_directory(config, data_dir)
+    file = config or plan.DEFAULT_CONFIG
+    if data_dir is None and file.exists() and not statefile.is_supervised(directory):
+        loaded = _load(file)
+        if not loaded.is_local and len({node.host for node in loaded.nodes}) > 1:
+            raise LocalError(
+                f"{file} describes nodes on several hosts, and this command controls only a local cluster; {remedy}"
+            )
+    return directory
+
+
 def find_directory_to_stop(config: Path | None, data_dir: Path | None) -> Path:
     """Return the directory for `kvnode down`, which is ./.kvnode if a cluster runs there and the file is invalid.
 

@@ -31,7 +31,7 @@ def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQU
     def run(names: tuple[str, ...], config: Path | None, data_dir: Path | None) -> None:
         from kvnode.tools.admin import pending_edits
 
-        directory = target.find_directory(config, data_dir)
+        directory = target.find_directory_to_control(config, data_dir, "use the init system on the node's host")
         if what == "restart":
             pending_edits.note_other_data_dir(config, data_dir)
         request = partial(statefile.send_request, directory, timeout_s)

@@ -17,7 +17,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
-from kvclient import InvalidRequest, Item, Kv, KvError, QuorumUnreachable
+from kvclient import AccessDenied, InvalidRequest, Item, Kv, KvError, QuorumUnreachable
 from kvclient.internal import BYTES_IN_FLIGHT_MAX, Partitions, each, item_expires_ms, item_from_body
 from kvclient.wire.lock_keys import TOKENS
 from kvnode.tools.admin import error_text, output
@@ -70,6 +70,7 @@ async def preview(
             report.is_complete = True
         except KvError as error:
             report.bad, report.refused = (1, 0) if isinstance(error, InvalidRequest) else (0, 1)
+            report.is_denied = isinstance(error, AccessDenied)
             report.problems.append(error_text.format_error(error))
             output.notice(report.problems[0])
     report.seconds = time.monotonic() - began_s

@@ -144,7 +144,7 @@ class PartReport(NamedTuple):
         text += f": {'; '.join(details)}"
         if self.is_dry_run:
             text += "; dry run: nothing was written"
-        return text if run.is_complete else f"{text}; incomplete: {run.remedy}"
+        return text if run.is_complete else f"{text}; incomplete: {run.advice}"
 
 
 def check_part(summary: Summary, part: Part) -> None:

@@ -93,10 +93,11 @@ def test_nothing_is_issued_without_the_ca_key(config: Config) -> None:
     certificates.make(config)
     config.ca.with_suffix(".key").unlink()
     config.pair("n1")[0].unlink()
-    with pytest.raises(
-        ConfigError, match=r"ca\.key is missing; run this command on the machine where the CA was created"
-    ):
+    remedy = r"ca\.key is missing; run `kvnode certs` on the machine where the CA was created, and copy"
+    with pytest.raises(ConfigError, match=remedy):
         certificates.make(config)
+    with pytest.raises(ConfigError, match=remedy):
+        Credentials(config, "n1")
 
 
 def test_certificate_is_not_issued_automatically_for_a_non_loopback_node(config: Config) -> None:

@@ -13,9 +13,11 @@ from click.testing import CliRunner
 from kvclient.errors import ConfigError
 from kvclient.net.addressing.credentials import VARIABLES
 from kvnode import config as configuration
+from kvnode.local.statefile import LocalError
 from kvnode.server.security.authentication import hash_token
 from kvnode.tools.admin import target
-from kvnode.tools.cli.security import certs, token
+from kvnode.tools.cli import faults
+from kvnode.tools.cli.security import certs, reload, token
 from kvnode.util import files
 
 FILE = """[cluster]
@@ -87,3 +89,25 @@ def test_an_invalid_user_name_is_rejected(tmp_path: Path, name: str) -> None:
 def test_the_token_lines_are_valid_toml_for_a_name_with_a_dot(tmp_path: Path) -> None:
     (file := tmp_path / "cluster.toml").write_text(FILE + run(token, "shop.eu").stderr)
     assert "shop.eu" in configuration.load(file).users
+
+
+@pytest.fixture
+def two_hosts(tmp_path: Path) -> list[str]:
+    """The options that select a cluster on two hosts."""
+    file = tmp_path / "cluster.toml"
+    file.write_text(FILE + '[[nodes]]\nid = "n2"\nhost = "10.0.0.2"\nport = 7401\n')
+    return ["--config", str(file)]
+
+
+@pytest.mark.parametrize(("name", "remedy"), [("reload", "systemctl reload"), ("restart", "init system")])
+def test_a_command_for_local_clusters_does_not_advise_up_for_several_hosts(
+    two_hosts: list[str], name: str, remedy: str
+) -> None:
+    command = next(each for each in (reload, *faults.COMMANDS) if each.name == name)
+    with pytest.raises(LocalError, match=f"describes nodes on several hosts.*{remedy}"):
+        CliRunner().invoke(command, ["n1", *two_hosts], catch_exceptions=False)
+
+
+def test_a_new_ca_for_several_hosts_does_not_advise_the_local_reload(two_hosts: list[str]) -> None:
+    done = CliRunner().invoke(certs, ["--new-ca", *two_hosts], catch_exceptions=False)
+    assert "then reload each node (SIGHUP)" in done.stdout

@@ -65,7 +65,7 @@ async def test_an_import_resumes_at_the_rejected_entry(
             raise AccessDenied("not now")
 
     monkeypatch.setattr(importer.Importer, "_put", put)
-    assert not (await run(cluster, file)).is_complete
+    assert "incomplete: use a user who has that permission, and run" in (await run(cluster, file)).describe()
     report = await run(cluster, file)
     assert (keys, report.before, report.written, report.is_complete) == (list("abccd"), 2, 2, True)
 

@@ -79,6 +79,17 @@ async def test_only_the_part_is_restored_and_a_dry_run_predicts_it(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_dry_run", [False, True])
+async def test_a_denied_restore_asks_for_another_user(cluster: Any, orders: Any, file: Path, is_dry_run: bool) -> None:
+    def deny(message: Any) -> Any:
+        return cluster.nodes[0].failed(message, "denied") if isinstance(message, m.Get | m.Scan) else None
+
+    cluster.everywhere(deny)
+    report = await restored(cluster, file, "orders", is_dry_run=is_dry_run)
+    assert "incomplete: use a user who has that permission, and run the same command again" in report.describe()
+
+
+@pytest.mark.slow
 async def test_a_restore_succeeds_even_if_it_cannot_count_the_newer_keys(
     cluster: Any, orders: Any, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
