@@ -195,6 +195,20 @@ def test_a_write_under_a_lost_lock_is_an_anomaly_and_a_fenced_one_stops(sweep_of
     assert "'unfenced'" in trial.findings.anomalies[0]
 
 
+def test_lock_lost_does_not_keep_a_program_from_finding_the_damage_of_a_lost_lock(sweep_of):
+    # A real rival would have to overtake the put in time. The `repr` shows the loss, and does not count as noticing it.
+    sweep = sweep_of("""
+        with kv.lock("till", ttl=600) as lease:
+            kv.put("sold", 1)
+            is_damaged = "True" in repr(lease.lost)
+        assert kv.get("sold") and not is_damaged
+    """)
+    trial = attempt(sweep, "lost lock", "put")
+    assert trial.verdict.result == "failed"
+    assert "without `LockLost`" in trial.verdict.reason
+    assert trial.output[-1] == "AssertionError"
+
+
 def test_an_error_of_the_gateway_excuses_a_failure_unless_it_is_an_items(sweep_of):
     calls = """urlopen(STATE + "/tea")\nsys.exit(b"error" in urlopen(STATE + "/bulk", b'{"keys": ["milk"]}').read())"""
     sweep = sweep_of(GATEWAY + calls)

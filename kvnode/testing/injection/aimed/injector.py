@@ -82,6 +82,9 @@ class _SweepDisturbance(Disturbance):
                 await cast(AimedFaults, self.faults).deliver(self.context)
             finally:
                 os.kill(os.getpid(), signal.SIGKILL)
+        aim = cast(AimedFaults, self.faults).trace.aim
+        if self.holder is not None and aim is not None and aim.hides_loss:
+            self.holder.loss._is_known = True
         return await super().write(step, timeout_s, error, needs_quorum=needs_quorum)
 
     async def _after_expiry(self, step: Step[T]) -> T:

@@ -73,6 +73,8 @@ class Aim(NamedTuple):
     """If not 0, the write, error or crash is held back until no client has made a call for this long."""
     reply_delay_s: float = 0
     """If not 0, the write that the fault would hold is applied at once, and its reply is this late instead."""
+    hides_loss: bool = False
+    """Whether the block of a lock that the fault takes away ends without LockLost."""
 
 
 class Call(Struct, array_like=True, tag=True):

@@ -6,6 +6,9 @@ Before a failure is reported, a control run must pass without the fault, because
 A failure after a held write needs one more control, in which the write is applied at once and only its reply is late.
 If the program fails this run too, the cause may be the delay, or the mere loss of its lock, so the failure is shown but
 does not count. The same holds for a program that has polled for the held write, and has given up.
+
+LockLost stops a program only after the damage, and before the program checks its data. A program that has stopped after
+a lost lock therefore runs once more with the same fault, but without that error.
 """
 
 from __future__ import annotations
@@ -166,6 +169,8 @@ class Sweep:
                 )
                 verdict = failed if self._can_run_twice else _RUNS_ONCE
                 run = again
+        if verdict.result == "stopped" and aim.kind == "lost lock" and not is_held:
+            run, verdict = self._without_lock_lost(aim) or (run, verdict)
         if verdict.result in ("failed", "unclear") and self._control().exit_code != 0:
             verdict = Verdict("not tested", "The program then also failed without a fault.")
         trial.verdict = verdict
@@ -193,6 +198,15 @@ class Sweep:
         held = run.first(Held) or Held(HOLD_S_MAX)  # the program has ended without waiting for the write
         control = self._runner.run(aim._replace(reply_delay_s=held.held_s + DELAY_MARGIN_S), Findings())
         return after_control(run, control)
+
+    def _without_lock_lost(self, aim: Aim) -> tuple[Run, Verdict] | None:
+        """Repeat a run with a lost lock, and let the lock's block end normally. Return that run if it finds damage."""
+        run = self._runner.run(aim._replace(hides_loss=True), Findings())
+        verdict = classify(run, self.baseline, is_suite=self._is_suite)
+        if verdict.result not in ("failed", "unclear") or verdict.is_ambiguous:
+            return None
+        repeated = "The program stopped before it could check its data, so the run was repeated without `LockLost`."
+        return run, verdict._replace(reason=f"{repeated} {verdict.reason}")
 
     def _resolved(self, trial: Trial, run: Run, verdict: Verdict) -> tuple[Run, Verdict]:
         """Repeat an ambiguous run with its error held back until the other callers are quiet."""
