@@ -24,6 +24,7 @@ from kvclient.health import (
     serves_strong_calls,
 )
 from kvclient.item import item_content, item_expires_ms, item_from_body
+from kvclient.net.addressing import url
 from kvclient.net.addressing.addresses import Address, parse_seeds
 from kvclient.net.addressing.program import program_named
 from kvclient.net.addressing.resolver import UnknownHost
@@ -84,5 +85,7 @@ __all__ = [  # noqa: RUF022
     "carried",
     # Reach the clients of a program under test, and find the locks that it has left.
     "is_lock", "recording",
+    # Keep a test's clients off the developer's own cluster.
+    "url",
 ]
 # fmt: on

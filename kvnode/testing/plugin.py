@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from kvclient.internal import url
 from kvclient.net.addressing import credentials
 from kvnode.config import Config, local
 from kvnode.faults.interface import Faults
@@ -65,6 +66,7 @@ def _kv_anonymous(monkeypatch: pytest.MonkeyPatch) -> None:
 def kv_cluster(_kv_processes: Processes, _kv_anonymous: None, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """A cluster of real nodes, all serving and with empty stores. During the test, `KVNODE_URL` names it."""
     cluster = _kv_processes.fresh()
+    monkeypatch.setattr(url, "replaced_by_test", url.from_environment())
     monkeypatch.setenv(URL_VARIABLE, f"kvnode://{cluster.address}")
     return cluster
 

@@ -13,8 +13,11 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
+from support.applications import url_of
+from support.real_clusters import RealCluster
 
 import kvclient.sync
 import kvnode
@@ -82,6 +85,36 @@ def test_the_fixtures_replace_the_developers_own_url_during_a_test(shop: Path, m
         "def test_afterwards(): assert url() == 'kvnode://own.invalid'\n"
     )
     assert "4 passed" in run(shop, "pytest test_url.py")
+
+
+@pytest.mark.slow
+def test_a_lazy_client_from_an_import_does_not_reach_the_developers_own_cluster(
+    shop: Path, shared_cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVNODE_URL", url_of(shared_cluster))
+    (shop / "test_early.py").write_text(
+        dedent("""
+        import asyncio, os, pytest, kvclient.sync
+        from kvclient.integrations._common import connect as backend
+        early = [kvclient.sync.connect(lazy=True), backend("kvnode:///cache"), backend(None)]
+        asynchronous = kvclient.connect(lazy=True)
+        chosen = kvclient.sync.connect(os.environ["KVNODE_URL"], lazy=True)
+
+        def test_refused(kv_cluster):
+            calls = [lambda kv=kv: kv.delete("tea") for kv in early] + [lambda: asyncio.run(asynchronous.delete("tea"))]
+            for call in calls:
+                with pytest.raises(kvclient.InvalidRequest, match="created before the test"):
+                    call()
+
+        def test_remedies(kv_cluster):
+            chosen.put("chosen on purpose", 1)
+            assert kvclient.sync.connect(lazy=True).get("chosen on purpose", consistency="strong") is None
+
+        def test_afterwards():
+            assert early[0].get("chosen on purpose", consistency="strong").value == 1
+        """)
+    )
+    assert "3 passed" in run(shop, "pytest test_early.py")
 
 
 @pytest.mark.slow

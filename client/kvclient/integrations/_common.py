@@ -34,6 +34,8 @@ PART_BYTES_MAX: Final = 200
 """Maximum size in bytes of one component of a composite key. A longer component is replaced with its hash."""
 DJANGO_NAMESPACE: Final = "django:"
 """The prefix of the Django backend's keys. It is defined here so that `kvnode import` can use it without Django."""
+_BARE: Final = (None, "", "kvnode://")
+"""The URLs that stand for the whole of KVNODE_URL."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -46,7 +48,7 @@ def resolve(url: str | None) -> str:
     """
     if not isinstance(url, str | None):
         raise InvalidRequest(f"a backend takes one URL with all hosts, not a {type(url).__name__}; the form is {FORM}")
-    return url if url and url != "kvnode://" else from_environment() or DEFAULT_ADDRESS
+    return url if url and url not in _BARE else from_environment() or DEFAULT_ADDRESS
 
 
 def connect(url: str | None, *, fails_fast: bool = True) -> sync.Kv:
@@ -57,11 +59,11 @@ def connect(url: str | None, *, fails_fast: bool = True) -> sync.Kv:
     With `fails_fast`, the option `fail_fast_after` defaults to the call timeout. Once an outage has lasted that long,
     calls fail without waiting.
     """
-    return _connect(resolve(url), fails_fast, from_environment())
+    return _connect(resolve(url), fails_fast, from_environment(), url in _BARE)
 
 
 @lru_cache(maxsize=CLIENTS_MAX)
-def _connect(url: str, fails_fast: bool, _variable: str) -> sync.Kv:
+def _connect(url: str, fails_fast: bool, _variable: str, is_bare: bool) -> sync.Kv:
     """Create the client. KVNODE_URL is a part of the cache's key, because a URL without hosts depends on it."""
     given = parse_url(url).options if is_url(url) else {}
     defaults: dict[str, Any] = {"consistency": "strong"}
@@ -69,7 +71,7 @@ def _connect(url: str, fails_fast: bool, _variable: str) -> sync.Kv:
         timeout_s = max(given.get("timeout", TIMEOUT_S), given.get("connect_timeout", 0))
         defaults["fail_fast_after"] = min(timeout_s, CONNECT_TIMEOUT_S_MAX)
     missing = {name: value for name, value in defaults.items() if name not in given}
-    return sync.connect(url, concurrency="last-write", lazy=True, **missing)
+    return sync.connect(None if is_bare else url, concurrency="last-write", lazy=True, **missing)
 
 
 def check_option_names(given: Iterable[object], known: Sequence[str], kind: str, refusal: type[Exception]) -> None:

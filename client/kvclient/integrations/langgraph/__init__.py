@@ -75,8 +75,8 @@ class KvnodeSaver(BaseCheckpointSaver):
     def __init__(self, url: str = "", *, serde: SerializerProtocol | None = None) -> None:
         """Create the saver, which connects at its first call. Without a `url`, it reads KVNODE_URL."""
         super().__init__(serde=serde)
-        url = resolve(url)
-        given = parse_url(url).options if is_url(url) else {}
+        resolved = resolve(url)
+        given = parse_url(resolved).options if is_url(resolved) else {}
         for name, value in _FIXED_OPTIONS.items():
             if given.get(name, value) != value:
                 raise InvalidRequest(f"checkpoints need {name}={value}, not {given[name]}: remove it from the URL")

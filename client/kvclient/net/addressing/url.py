@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeGuard, get_args
 from urllib.parse import unquote
 
@@ -24,6 +24,9 @@ VARIABLE: Final = "KVNODE_URL"
 DEFAULT_PORT: Final = 7401
 DEFAULT_ADDRESS: Final = f"127.0.0.1:{DEFAULT_PORT}"
 FORM: Final = "kvnode://[:TOKEN@]HOST[:PORT][,HOST...][/STORE][?OPTION=VALUE&...]"
+
+replaced_by_test: str | None = None
+"""While a test has the fixture `kv_cluster`, the former value of KVNODE_URL, which is "" if it was not set."""
 
 _SCHEME: Final = "kvnode://"
 _HOST: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|([\w.-]+))(?::([0-9]{1,5}))?")
@@ -39,6 +42,8 @@ class Url:
     """The default store; empty if the URL names none."""
     options: Mapping[str, Any] = field(repr=False)
     """Keyword arguments of `connect`, including the token."""
+    variable: str | None = field(default=None, repr=False, compare=False)
+    """The value that KVNODE_URL had, if the caller has left the choice of the cluster to that variable."""
 
     @property
     def addresses(self) -> tuple[Address, ...]:
@@ -61,8 +66,18 @@ def is_url(where: object) -> TypeGuard[str]:
 def locate(where: str | os.PathLike[str] | Iterable[str] | None) -> Url:
     """Interpret the first argument of `connect`. Raises InvalidRequest or ConfigError."""
     if where is None:
-        where = from_environment() or DEFAULT_ADDRESS
+        variable = from_environment()
+        return replace(locate(variable or DEFAULT_ADDRESS), variable=variable)
     return parse_url(where) if is_url(where) else Url(parse_seeds(where), "", {})
+
+
+def check_not_replaced(variable: str | None) -> None:
+    """Keep a test from changing the developer's own cluster, through a client whose `Url` has this `variable`."""
+    if variable is not None and variable == replaced_by_test != from_environment():
+        raise InvalidRequest(
+            "this client was created before the test, so it would connect to your own cluster instead of kv_cluster:"
+            " create the client inside the test, or pass an address if it is meant for another cluster"
+        )
 
 
 def parse_url(text: str) -> Url:
@@ -79,7 +94,7 @@ def parse_url(text: str) -> Url:
     # A token beside an inherited certificate, or the reverse, would leave open which user the client is.
     replaced = ("cert", "key") if "token" in own.options else ("token",) if "cert" in own.options else ()
     inherited = {name: value for name, value in base.options.items() if name not in replaced}
-    return Url(base.seeds, own.store or base.store, {**inherited, **own.options})
+    return Url(base.seeds, own.store or base.store, {**inherited, **own.options}, base.variable)
 
 
 def _parse(text: str) -> Url:
