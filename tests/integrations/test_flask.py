@@ -93,3 +93,14 @@ def test_a_cache_option_of_redis_is_ignored_with_a_warning() -> None:
 
     with pytest.warns(UserWarning, match="ignores the cache options socket_timeout"):
         assert cache(None, {}, [], {"socket_timeout": 3, "default_timeout": 7}).default_timeout == 7
+
+
+def test_naming_the_class_as_the_cache_type_is_refused_because_its_url_would_be_ignored() -> None:
+    require("flask_caching")
+    from flask import Flask
+    from flask_caching import Cache
+
+    config = {"CACHE_TYPE": "kvclient.integrations.cachelib.KvnodeCache", "CACHE_KVNODE_URL": "kvnode:///cache"}
+    with pytest.raises(kvclient.InvalidRequest, match=r"kvclient\.integrations\.flask_caching\.cache"):
+        Cache(Flask("site"), config=config)
+    Cache(Flask("site"), config={"CACHE_TYPE": "kvclient.integrations.flask_caching.cache", "CACHE_KVNODE_URL": ""})

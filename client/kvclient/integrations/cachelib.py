@@ -36,7 +36,7 @@ class KvnodeCache(BaseCache):
         default_timeout: int | timedelta = 300,
         key_prefix: str | Callable[[], str] | None = "",
         *,
-        ignore_delete_many_errors: bool = True,
+        ignore_delete_many_errors: bool | None = None,
         check_connection: bool = False,
         allow_pickle: bool | None = None,
     ) -> None:
@@ -44,8 +44,15 @@ class KvnodeCache(BaseCache):
 
         `allow_pickle` says whether a cache with a custom `serializer` may fall back to pickle. By default, it may not.
         """
+        # Flask-Caching passes this option, but none of its settings, to a CACHE_TYPE that contains "cachelib".
+        if url == "" and ignore_delete_many_errors is not None:
+            raise InvalidRequest(
+                "the cache has got no URL: in Flask-Caching, set CACHE_TYPE to"
+                ' "kvclient.integrations.flask_caching.cache", and elsewhere pass a URL such as "kvnode://"'
+            )
         super().__init__(default_timeout)
-        self.ignore_delete_many_errors = ignore_delete_many_errors  # older releases of cachelib lack this parameter
+        # Older releases of cachelib lack this parameter.
+        self.ignore_delete_many_errors = ignore_delete_many_errors is None or ignore_delete_many_errors
         if not isinstance(allow_pickle, bool | None):
             raise InvalidRequest(f"allow_pickle must be True, False or None, not {allow_pickle!r:.80}")
         self.key_prefix = key_prefix or ""

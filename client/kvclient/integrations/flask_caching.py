@@ -19,5 +19,6 @@ def cache(app: object, config: dict[str, Any], arguments: list[Any], options: di
     """Create the cache for Flask-Caching from `CACHE_KVNODE_URL`, `CACHE_DEFAULT_TIMEOUT` and `CACHE_KEY_PREFIX`."""
     check_option_names(options, OPTIONS, "cache option", InvalidRequest)
     options = {name: value for name, value in options.items() if name in OPTIONS}
-    settings = {"url": config.get("CACHE_KVNODE_URL"), "key_prefix": config.get("CACHE_KEY_PREFIX") or "", **options}
+    url = config.get("CACHE_KVNODE_URL") or "kvnode://"
+    settings = {"url": url, "key_prefix": config.get("CACHE_KEY_PREFIX") or "", **options}
     return KvnodeCache(*arguments, **settings)

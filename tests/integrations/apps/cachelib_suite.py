@@ -19,7 +19,7 @@ def redis_server():
 def empty_caches(request, key_prefix):
     def create(self, **options):
         KvnodeCache().clear()
-        return request.param(**{"key_prefix": key_prefix, **options})
+        return request.param("kvnode://", **{"key_prefix": key_prefix, **options})
 
     request.cls.cache_factory = create
 
