@@ -185,10 +185,12 @@ class KvnodeSaver(BaseCheckpointSaver):
         """
         wanted = set(map(str, _listed("run_ids", run_ids)))
         if wanted and (kept := delete_runs(self._records, self.serde, wanted)):
-            raise InvalidRequest(
+            error = InvalidRequest(
                 f"checkpoints of the runs {sorted(kept)!r:.200} stay, because later runs rebuild a DeltaChannel from"
                 " them: delete those runs too, or the thread"
             )
+            error.outcome = "partial"
+            raise error
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         """Copy all checkpoints and writes of a thread to another."""
