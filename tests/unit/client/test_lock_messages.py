@@ -1,5 +1,7 @@
 """What a user of locks reads: printed values, refusals, and the errors for the options of Redis's locks."""
 
+import pickle
+
 import pytest
 
 import kvclient
@@ -46,3 +48,10 @@ async def test_a_lazy_lock_points_to_the_equivalent_when_it_is_acquired(cluster)
 def test_the_error_for_another_option_names_the_public_class():
     with pytest.raises(TypeError, match=r"^Store\.lock\(\) got an unexpected keyword argument 'sleep'$"):
         kvclient.Store.lock(None, "k", sleep=1)
+
+
+async def test_a_lease_and_its_loss_refuse_to_be_pickled_because_a_copy_could_not_follow_the_lock(kv):
+    async with kv.lock("report", ttl=600) as lease:
+        for each in (lease, lease.lost):
+            with pytest.raises(TypeError, match=r"pass `lease\.token`"):
+                pickle.dumps(each)

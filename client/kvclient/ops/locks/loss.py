@@ -10,7 +10,7 @@ import asyncio
 import mmap
 import os
 from collections.abc import Generator
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 from weakref import WeakValueDictionary
 
 from kvclient import runtime
@@ -87,6 +87,9 @@ class Loss:
 
     def __repr__(self) -> str:
         return f"<Loss: {self._is_over}>"  # a debugger or an error report does not tell the program
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("cannot pickle or copy a lease, because the copy could not follow the lock: pass `lease.token`")
 
     def __await__(self) -> Generator[Any, None, bool]:
         return self._wait().__await__()
