@@ -25,7 +25,7 @@ RETURNED: Final[dict[str, str]] = {
     "DeleteBursts": "_is_in_burst",
     "_Walk": "current",
     "Resolver": "_due _tries _querying _running _below _is_armed",
-    "Undecided": "_since_s",
+    "Undecided": "_since_s untracked",
     "TxnRecovery": "_known",
     "Recovery": "_waiting _next _later _catching_up",
     "CatchUp": "_after_start _after_outage _unlinked_s _lacks_unhinted _is_cut_off",

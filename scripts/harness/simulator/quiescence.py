@@ -175,22 +175,8 @@ class QuiescenceCheck:
             fail_check("replicas differ after a restart", differing)
 
     async def _check_convergence(self) -> None:
-        differing = await self._wait_for_convergence(CONVERGENCE_S)
-        if differing.endswith("has an undecided proposal") and self._walk_after_overflow():
-            differing = await self._wait_for_convergence(CONVERGENCE_S)
-        if differing:
+        if differing := await self._wait_for_convergence(CONVERGENCE_S):
             fail_check("replicas do not converge", differing)
-
-    def _walk_after_overflow(self) -> bool:
-        """Start the next row walk now on each node that has exceeded `undecided_max`, and return whether one has.
-
-        Only that walk finds the proposals beyond the limit, and a run is much shorter than the pause between walks.
-        """
-        nodes = [host.node for host in self._world.members if host.is_serving]
-        overflowed = [node for node in nodes if node.registers.undecided.overflowed]
-        for node in overflowed:
-            node.background.walker._whole.hasten(node.clock.monotonic_s())
-        return bool(overflowed)
 
     def _tombstones(self, kept: set[bytes]) -> str:
         """Describe the tombstones and expired values that remain on any node outside the stores `kept`, if any."""

@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from support.fixed_schedules import catch, propose_and_die, put, settle, trio, watch
+from support.fixed_schedules import catch, isolated, propose_and_die, put, settle, trio, watch
 from support.membership_changes import four, step_disk
 from support.world import World
 
 from kvnode.config import Limits, StoreConfig
 from kvnode.server import messages as m
+from kvnode.server.coordinator.strong import recovery
 from kvnode.server.replica.undecided import Undecided
 
 
@@ -252,3 +253,63 @@ def test_a_proposal_whose_key_is_busy_at_its_turn_is_decided_later() -> None:
     strong._queues_max = queues_max
     world.run(10.0)
     assert (undecided(world), proposals(world, b)["undecided"]) == ([], 0)
+
+
+def abandon_proposals(limits: Limits, count: int) -> tuple[World, list[str]]:
+    """Return a world in which two replicas hold `count` acknowledged puts, whose coordinator has died unheard."""
+    world = World(3, limits=limits)
+    world.run(10.0)  # let the first row walk finish
+    keys = [f"k{number}" for number in range(count)]
+    commits = catch(world, m.Commits, source=0)
+    calls = [world.put(key, b"new", 0) for key in keys]
+    world.run(0.05)
+    assert all(isinstance(call.reply, m.Applied) for call in calls)
+    world.crash(0)
+    commits.stop()
+    return world, keys
+
+
+def still_undecided(world: World, keys: list[str]) -> list[str]:
+    return [key for key in keys if any(world.register(index, key).latest.accepted_ballot for index in (1, 2))]
+
+
+def test_proposals_beyond_the_limit_are_decided_before_the_next_walk_over_all_rows() -> None:
+    world, keys = abandon_proposals(Limits(undecided_max=2), 8)
+    assert still_undecided(world, keys) == keys
+    world.run(3.0)
+    assert still_undecided(world, keys) == []
+
+
+@pytest.mark.slow
+def test_proposals_that_find_no_room_for_a_round_are_decided_after_a_partition() -> None:
+    world, keys = abandon_proposals(Limits(undecided_max=2), 8)
+    with isolated(world, 1):
+        world.run(30.0)
+    world.run(60.0)
+    assert still_undecided(world, keys) == []
+
+
+@pytest.mark.patches
+def test_proposals_that_find_no_room_for_a_query_are_queried_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recovery, "KEYS_MAX", 2)
+    world, keys = abandon_proposals(Limits(), 8)
+    world.run(3.0)
+    assert still_undecided(world, keys) == []
+
+
+def test_an_untracked_proposal_is_found_although_its_first_row_is_written_late() -> None:
+    world = World(3, limits=Limits(undecided_max=1))
+    world.run(10.0)
+    keys = ["k0", "k1", "k2"]
+    world.disk_delays_s[1] = 1.0
+    accepts = catch(world, m.Accept, source=0, target=2)
+    for key in keys:
+        world.put(key, b"new", 0)
+    while len(still_undecided(world, keys)) < len(keys):
+        world.run(0.01)
+    world.crash(0)
+    accepts.stop()
+    world.run(0.9)
+    world.disk_delays_s[1] = 0.0
+    world.run(20.0)
+    assert still_undecided(world, keys) == []
