@@ -149,7 +149,7 @@ def test_one_damaged_disk_is_rebuilt_and_two_outdated_ones_are_salvaged(project,
     assert project.reports("too few nodes are left") == [["salvage"]]
     project.run("down")
     old, backup = project.data.rename(tmp_path / "old"), str(tmp_path / "salvaged.gz")
-    assert kvnode("salvage", *map(str, old.glob("n?")), "--output", backup).returncode == 0
+    assert kvnode("salvage", *map(str, old.glob("n?")), "--output", backup).returncode == 5
     project.up("--restore", backup)
     project.reports("all is well")
     assert [project.run("get", key) for key in ("k", "n1", "n2")] == ["1\n", "2\n", "2\n"]

@@ -38,8 +38,9 @@ def salvage(directories: tuple[Path, ...], file: Path, as_json: bool) -> None:
     missing from the result, and writes that were never acknowledged may be present.
 
     The report says how many keys were not known to be committed, how many damaged rows were skipped, and which
-    transactions may be incomplete. If a partition has no undamaged replica in the directories, or part of a committed
-    transaction is missing, the command still writes the backup, names the loss, and exits with code 5.
+    transactions may be incomplete. The command still writes the backup, but exits with code 5, if an acknowledged
+    default write or part of a transaction may be missing. That is so if the directories lack an undamaged majority of
+    some partition's replicas, or if one of them is outdated.
     """
     from kvnode.tools.bulk.backup.archive import SALVAGE_WARNING
     from kvnode.tools.bulk.salvage import salvage as salvaging
@@ -50,7 +51,7 @@ def salvage(directories: tuple[Path, ...], file: Path, as_json: bool) -> None:
     output.notice(f"warning: {SALVAGE_WARNING}")
     if salvaged.has_loss:
         output.notice(
-            f"{file} can be restored, but lacks data, as the report says; if another directory survives, salvage again"
-            " with it, and otherwise add the missing keys from a backup with `kvnode restore FILE --store NAME`"
+            f"{file} can be restored, but may lack data, as the report says; if another directory survives, salvage"
+            " again with it, and otherwise add missing keys from a backup with `kvnode restore FILE --store NAME`"
         )
         sys.exit(PARTIAL)

@@ -1,18 +1,22 @@
-"""Find the partitions of which a salvage has no replica, from the ring that the surviving directories hold (R91).
+"""Find the partitions of which a salvage has too few replicas, from the ring in the surviving directories (R91).
 
 With five nodes and three replicas, one survivor has about three fifths of the partitions. The keys of the others are
 gone, and only the ring shows that they ever had a place.
+
+With three nodes, one survivor has every partition, but not the writes that reached only the other two. It can thus hold
+half of a finished transaction, and no row shows that. Only a majority of the replicas has every default write.
 
 During a membership change only the old ring counts, because its successor's new replicas may still be empty.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from kvnode.core.membership import unpack
+from kvnode.core.quorum import Quorums
 from kvnode.core.ring import RingNode, RingRecord, get_ring
 from kvnode.server import stopped
 from kvnode.server.cluster.epochs import META
@@ -35,15 +39,15 @@ class Coverage:
     missing_nodes: list[str] = field(default_factory=list)
     lost: dict[str, list[int]] = field(default_factory=dict)
     """The partitions without a surviving replica, by store. "default" also stands for the undeclared stores."""
-    has_damaged_partitions: bool = False
-    """True if some partition survives only in damaged directories."""
+    may_lack_writes: bool = False
+    """True if some partition has too few undamaged replicas to be sure of every write that a majority has stored."""
     is_ring_lost: bool = False
     """True if nodes are missing, and no ring says which partitions they had."""
 
     @property
     def is_complete(self) -> bool:
-        """Whether each partition is known to have an undamaged replica."""
-        return not (self.lost or self.has_damaged_partitions or self.is_ring_lost)
+        """Whether each partition is known to have enough undamaged replicas."""
+        return not (self.lost or self.may_lack_writes or self.is_ring_lost)
 
     def findings(self) -> list[str]:
         """Return the report's lines on the partitions that are lost or damaged."""
@@ -59,8 +63,9 @@ class Coverage:
             lines.append(f"  store {store!r} has no surviving replica of {share}: {shown}{more}")
         if len(self.lost) > STORES_SHOWN_MAX:
             lines.append("  --json lists the other stores")
-        if self.has_damaged_partitions:
-            lines.append("keys may be lost, because some partitions have no undamaged replica")
+        if self.may_lack_writes:
+            lines.append("acknowledged writes may be lost, because some partitions have too few undamaged replicas")
+            lines.append("  transactions that are not named below may be incomplete too")
         return lines
 
 
@@ -78,22 +83,30 @@ class Members:
         """Return what the directories lack, given that those in `damaged` have lost rows."""
         ring = self._ring
         if ring is None:
-            return Coverage(has_damaged_partitions=bool(damaged), is_ring_lost=self._lacks_peers)
+            return Coverage(may_lack_writes=bool(damaged), is_ring_lost=self._lacks_peers)
         surviving = set(self._names.values())
-        lost = _without_replica(ring, surviving)
+        lost = _with_fewer_replicas(ring, surviving, lambda quorums: 1)
         intact = {name for path, name in self._names.items() if path not in damaged}
         missing = sorted(node.id for node in ring.nodes if node.id not in surviving)
-        return Coverage(ring.partitions, missing, lost, has_damaged_partitions=_without_replica(ring, intact) != lost)
+        may_lack_writes = bool(_with_fewer_replicas(ring, intact, _replicas_with_every_write))
+        return Coverage(ring.partitions, missing, lost, may_lack_writes=may_lack_writes)
 
 
-def _without_replica(ring: RingRecord, names: Collection[str | None]) -> dict[str, list[int]]:
-    """Return the partitions of each store that have no replica among `names`. Omit the stores that have none such."""
+def _replicas_with_every_write(quorums: Quorums) -> int:
+    """Return how many replicas intersect each strong write, and each change of a CRDT that a majority has stored."""
+    return max(quorums.read, quorums.n - quorums.n // 2)
+
+
+def _with_fewer_replicas(
+    ring: RingRecord, names: Collection[str | None], needed: Callable[[Quorums], int]
+) -> dict[str, list[int]]:
+    """Return each store's partitions that have fewer replicas among `names` than `needed`. Omit stores without any."""
     table = get_ring(ring.nodes, ring.partitions)
     found = {
         store: [
             partition
             for partition, order in enumerate(table.preference)
-            if not any(table.names[index] in names for index in order[: quorums.n])
+            if sum(table.names[index] in names for index in order[: quorums.n]) < needed(quorums)
         ]
         for store, quorums in sorted(ring.stores.items())
     }

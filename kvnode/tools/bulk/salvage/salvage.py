@@ -63,8 +63,8 @@ class Salvaged:
 
     @property
     def has_loss(self) -> bool:
-        """Whether the survivors show a loss. They cannot show the latest writes that only the lost disks had."""
-        return not self.coverage.is_complete or any(doubt.is_committed for doubt in self.doubts)
+        """Whether an acknowledged default write or delete, or part of a committed transaction, may be missing."""
+        return not self.coverage.is_complete or bool(self.outdated) or any(doubt.is_committed for doubt in self.doubts)
 
     def stats(self) -> dict[str, Any]:
         """Return the result as a dictionary for `--json` output."""
@@ -134,7 +134,7 @@ def salvage(directories: Sequence[Path], path: Path) -> Salvaged:
             with output.step("opening the directories"):
                 nodes = {directory: stack.enter_context(stopped.read_stopped(directory)) for directory in unique}
             salvage_sources.check_node_ids(nodes)
-            outdated = salvage_sources.outdated(unique)
+            outdated = salvage_sources.outdated(nodes)
             tagged = salvage_sources.tagged_stores(unique)
             members = Members(nodes)
         except StorageError as error:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 import msgpack  # type: ignore[import-untyped]
 import msgspec
@@ -18,7 +19,8 @@ from kvclient import ConfigError
 from kvclient.net.addressing.files import read_json
 from kvnode.core.membership import unpack
 from kvnode.server import stopped
-from kvnode.server.cluster.identity import ProcessIdentity
+from kvnode.server.cluster import generation
+from kvnode.server.cluster.identity import ProcessIdentity, generation_meta
 from kvnode.server.storage import backends, data_dir
 from kvnode.server.storage.offline import OfflineRows
 from kvnode.util import destination
@@ -30,6 +32,18 @@ class _Identity(msgspec.Struct):
     node_id: int
     incarnation: int
     is_bound: bool
+
+
+class _Progress(NamedTuple):
+    """The counters of a node's data directory, according to that directory or to a peer. They never fall (R1)."""
+
+    node_id: int
+    incarnation: int
+    generation: int
+
+    def is_behind(self, other: _Progress) -> bool:
+        is_earlier = self.incarnation < other.incarnation or self.generation < other.generation
+        return self.node_id == other.node_id and is_earlier
 
 
 def check_paths(directories: list[Path], output: Path) -> None:
@@ -80,25 +94,39 @@ def check_node_ids(nodes: Mapping[Path, OfflineRows]) -> None:
         raise _mixed(f"{listed} know no node id in common")
 
 
-def outdated(directories: Iterable[Path]) -> list[Path]:
-    """Return the data directories that are out of date compared with the others in `directories`.
+def outdated(nodes: Mapping[Path, OfflineRows]) -> list[Path]:
+    """Return the data directories that are out of date compared with the others in `nodes`.
 
-    A directory is out of date if it has an older ring, or if another directory is a later copy of the same node.
+    A directory is out of date if it has an older ring. So is an old copy, such as a disk snapshot: another directory
+    has seen a later start (incarnation) or later writes (generation) of the same node, or is itself a later copy.
 
     An outdated directory can bring back deleted keys. The newer directories may lack the tombstones of those keys,
     because a tombstone is removed once all current members have it (R35).
     """
     epochs = {}
-    starts = {}
-    latest = dict[int, int]()
-    for path in directories:
+    own = {}
+    seen = []
+    for path, rows in nodes.items():
+        probe = rows.uncounted()
         if ring := data_dir.read_ring(path):
             epochs[path] = ring["epoch"]
         if identity := _identity(path):
-            starts[path] = identity
-            latest[identity.node_id] = max(identity.incarnation, latest.get(identity.node_id, 0))
+            own[path] = _Progress(identity.node_id, identity.incarnation, _counter(probe, generation.META))
+            seen.append(own[path])
+        seen += [
+            _Progress(peer.node_id, peer.incarnation, _counter(probe, generation_meta(peer.name)))
+            for peer in _peers(probe)
+        ]
     behind = {path for path, epoch in epochs.items() if epoch < max(epochs.values())}
-    return sorted(behind | {path for path, start in starts.items() if start.incarnation < latest[start.node_id]})
+    return sorted(behind | {path for path, progress in own.items() if any(map(progress.is_behind, seen))})
+
+
+def _counter(rows: OfflineRows, name: str) -> int:
+    return int.from_bytes(rows.load_meta(name) or b"", "big")
+
+
+def _peers(rows: OfflineRows) -> list[ProcessIdentity]:
+    return [ProcessIdentity(*msgpack.unpackb(value)) for _, value in rows.scan_meta("binding/")]
 
 
 def tagged_stores(directories: Iterable[Path]) -> list[str]:
@@ -118,7 +146,7 @@ def _known_ids(path: Path, rows: OfflineRows) -> set[int]:
     The set is empty if the directory is damaged and no peer's id can be read from it.
     """
     probe = rows.uncounted()
-    ids = {ProcessIdentity(*msgpack.unpackb(value)).node_id for _, value in probe.scan_meta("binding/")}
+    ids = {peer.node_id for peer in _peers(probe)}
     for name, value in probe.scan_meta("ring"):
         if name == "ring":
             epoch = unpack(value)

@@ -33,14 +33,14 @@ def later(**changes):
     return FIRST._replace(number=3, ring=FIRST.ring._replace(**{"nodes": nodes, **changes}))
 
 
-def directory(root, name, epoch=FIRST, *, node_id=None, has_served=True, rows=()):
+def directory(root, name, epoch=FIRST, *, node_id=None, has_served=True, rows=(), meta=None):
     path, own_id = root / name, node_id or int(name[1:])
     with closing(DataDirectory.open(path, cluster="c", node=name, random_bits=lambda _: own_id, volatile=False)) as own:
         if has_served:
             own.mark_bound()
             own.save_ring(make_snapshot(epoch))
     peers = [peer for peer in NAMES if peer != name and has_served]
-    meta = {f"binding/{peer}": msgpack.packb([peer, int(peer[1:]), 1, 1]) for peer in peers}
+    meta = {f"binding/{peer}": msgpack.packb([peer, int(peer[1:]), 1, 1]) for peer in peers} | (meta or {})
     meta |= {"ring": epoch.pack()} if epoch.number > 1 else {}
     keys = {row_codec.meta_key(key): value for key, value in meta.items()}
     with closing(backends.load(engine_of(path)).open(path / "rows", Limits())) as database:
@@ -72,7 +72,7 @@ def test_the_partitions_without_a_survivor_are_named(tmp_path):
 
 def test_only_a_store_with_fewer_replicas_loses_partitions_with_two_nodes(tmp_path):
     epoch = later(stores={**FIRST.ring.stores, "cache": Quorums(1, 1, 1)})
-    assert salvage(*(directory(tmp_path / "three", name) for name in NAMES[:3]))[0] == 0
+    assert salvage(*(directory(tmp_path / "three", name) for name in NAMES[:3]))[1]["lost_partitions"] == {}
     code, report = salvage(*(directory(tmp_path / "one", name, epoch) for name in NAMES[:3]))
     assert (code, list(report["lost_partitions"])) == (5, ["cache"])
 
@@ -111,12 +111,35 @@ def test_a_salvage_without_a_ring_does_not_report_success(tmp_path):
     assert (code, "whole partitions may be missing" in report) == (5, True)
 
 
-def test_damage_is_a_loss_unless_each_partition_has_an_undamaged_replica(tmp_path):
+def test_damage_is_a_loss_unless_each_partition_has_an_undamaged_majority(tmp_path):
     epoch = later(nodes=later().ring.nodes[:3])
     damaged = directory(tmp_path, "n1", epoch, rows=[(b"\0\0default\0k", b"damaged")])
     code, report = salvage(damaged)
     assert (code, report["damaged_rows"], report["lost_partitions"]) == (5, 1, {})
-    assert salvage(damaged, directory(tmp_path, "n2", epoch))[0] == 0
+    intact = [directory(tmp_path, name, epoch) for name in ("n2", "n3")]
+    assert [salvage(damaged, intact[0])[0], salvage(damaged, *intact)[0]] == [5, 0]
+
+
+def test_a_minority_of_the_replicas_may_hold_half_a_transaction_and_is_no_success(tmp_path):
+    # A transaction may have written one key to n1 and n2, and another to n2 and n3. n1 shows no trace of the second.
+    epoch = later(nodes=later().ring.nodes[:3])
+    n1, n2 = (directory(tmp_path, name, epoch) for name in ("n1", "n2"))
+    code, report = salvage(n1)
+    assert (code, report["has_loss"], report["lost_partitions"]) == (5, True, {})
+    assert "transactions that are not named below may be incomplete" in salvage(n1, options=())[1]
+    assert salvage(n1, n2)[0] == 0
+
+
+@pytest.mark.parametrize(
+    "seen_of_n2",
+    [{"binding/n2": msgpack.packb(["n2", 2, 2, 1])}, {"told/n2": (7).to_bytes(8, "big")}],
+    ids=["a later start", "later writes"],
+)
+def test_a_disk_snapshot_that_a_peer_knows_to_be_outdated_is_no_success(tmp_path, seen_of_n2):
+    epoch = later(nodes=later().ring.nodes[:3])
+    n1, n2 = directory(tmp_path, "n1", epoch, meta=seen_of_n2), directory(tmp_path, "n2", epoch)
+    code, report = salvage(n1, n2)
+    assert (code, report["outdated_directories"]) == (5, [str(n2)])
 
 
 def test_a_salvage_does_not_replace_a_continuous_backup(tmp_path):
