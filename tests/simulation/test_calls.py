@@ -71,7 +71,9 @@ async def test_every_kind_of_write_can_keep_the_expiry(kv: Any, sim: Simulation)
     assert (await kv.update("k", lambda n: n + 1, ttl="keep")).expires_at == expiry
     assert (await kv.transact("k", Put(3, ttl="keep"))).expires_at == expiry
     assert (await kv.add("k", 1)).expires_at == (await kv.incr("k", ttl=5)).expires_at == expiry
-    await kv.transact({"other": Put(1), "k": Put(6, ttl="keep")})
+    assert (await kv.transact({"other": Put(1), "k": Put(6, ttl="keep")}))["k"].expires_at == expiry
+    async with kv.lock("lock", ttl=30) as lease:
+        assert (await kv.transact("k", Put(6, ttl="keep"), lease=lease)).expires_at == expiry
     await kv.atomically(in_transaction)
     item = await kv.get("k")
     assert (item.value, item.expires_at) == (7, expiry)

@@ -172,8 +172,9 @@ class TransactionCalls(KeyCalls[V]):
 
         Returns:
             For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary that maps
-            each changed key to its item, or to None if it was deleted. With several keys, an item written with
-            `ttl="keep"` has no `expires_at`, even if the key expires.
+            each changed key to its item, or to None if it was deleted. With several keys or a `lease`, the expiry
+            that `ttl="keep"` has kept is read after the commit. If the key has changed again by then, or cannot be
+            read, the item has no `expires_at`.
 
         Raises:
             EtagMismatch: A condition failed or an `Add` was rejected, and nothing was changed. `error.key` is the key.

@@ -9,16 +9,19 @@ from contextlib import suppress
 from typing import Any
 
 from kvclient.errors import EtagMismatch, KvError
-from kvclient.item import Item
+from kvclient.item import Item, item_content
 from kvclient.operation_ids import OperationId
 from kvclient.ops.requests import read, refusal
+from kvclient.ops.requests.batch import each
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.mutation import Mutation
+from kvclient.ops.requests.results import new_item
 from kvclient.ops.transactions import transact
 from kvclient.ops.transactions.transact import KeySteps
 from kvclient.ops.transactions.txn_lease import LeaseCondition
 from kvclient.state.session import SessionVersions
-from kvclient.wire.client_messages import CHECK_NONE
+from kvclient.wire.client_messages import CHECK_NONE, PUT_KEEP_TTL
+from kvclient.wire.values import body_times, body_version
 
 
 async def run(
@@ -45,7 +48,27 @@ async def run(
         if not was_checked_first and first.label != mismatch.key:
             raise (await _mismatch_of(context, seen, first, deadline_s) or mismatch) from None
         raise
+    if len(parts) > 1 or lease is not None:  # the reply to a multi-key transaction has no expiries
+        await _read_kept_expiries(context, parts, made, deadline_s)
     return {part.label: made[part.label] for part in parts if part.label in made}
+
+
+async def _read_kept_expiries(
+    context: ClientContext, parts: list[KeySteps], made: dict[Any, Item | None], deadline_s: float
+) -> None:
+    """Give each item in `made` that was written with `ttl="keep"` its expiry, if its key still has that version."""
+    kept = {part.name: part for part in parts if (write := part.last_write) and write.action == PUT_KEEP_TTL}
+    if not kept:
+        return
+    # The transaction has committed, so a failed read must not become the call's error.
+    bodies = await each(kept, lambda name: read.strong_body(context, name, deadline_s, value=False))
+    for name, body in bodies.items():
+        part = kept[name]
+        item = made[part.label]
+        if item is not None and isinstance(body, bytes) and body and body_version(body) == item.version:
+            made[part.label] = part.present(
+                new_item(part.key, item.version, item_content(item), body_times(body), None)
+            )
 
 
 def _primary(parts: list[KeySteps]) -> KeySteps:
