@@ -47,6 +47,7 @@ from kvclient.ops.watches.watch_prefix import KeyChange
 from kvclient.options import Concurrency, Consistency, Copies, PutTtl, Seconds, StoreOptions, Tracing, Ttl
 from kvclient.state.locks import Claim
 from kvclient.state.read_cache import BYTES_MAX
+from kvclient.state.session import UNKNOWN_TOKEN
 from kvclient.store import Store as AsyncStore
 from kvclient.store.base import NOT_PICKLED
 from kvclient.store.computed import Computation
@@ -771,8 +772,9 @@ class Store(StoreHandle[V], GuessedMethods):
 
         Returns:
             For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary that maps
-            each changed key to its item, or to None if it was deleted. With several keys, an item written with
-            `ttl="keep"` has no `expires_at`, even if the key expires.
+            each changed key to its item, or to None if it was deleted. With several keys or a `lease`, the expiry
+            that `ttl="keep"` has kept is read after the commit. If the key has changed again by then, or cannot be
+            read, the item has no `expires_at`.
 
         Raises:
             EtagMismatch: A condition failed or an `Add` was rejected, and nothing was changed. `error.key` is the key.
@@ -1155,8 +1157,7 @@ class Transaction(Generic[V]):
 class Session(Store):
     """A sequence of operations with read-your-writes and monotonic reads; the blocking form of `kvclient.Session`.
 
-    A process created by `os.fork` does not inherit what the session has observed since it was created. Pass `token` to
-    the child instead.
+    In a process created by `os.fork`, the session's first read of each key is strong.
     """
 
     @property
@@ -1271,9 +1272,14 @@ class Kv(Session):
         Raises:
             InvalidRequest: `token` is not a string.
         """
-        return Session(
-            self._shared, cache(lambda kv: kv.session(token)), self._name, self._timeout, is_lazy=self._is_lazy
-        )
+        process = os.getpid()
+
+        @cache
+        def find(kv: aio.Kv) -> aio.Session:
+            # A forked child does not know what the session has observed in its parent.
+            return kv.session(token if os.getpid() == process else UNKNOWN_TOKEN)
+
+        return Session(self._shared, find, self._name, self._timeout, is_lazy=self._is_lazy)
 
     def new_operation_id(self, *, timeout: Seconds | None = None) -> OperationId:
         """Create an idempotency key for a write that may have to be retried, possibly by another process.

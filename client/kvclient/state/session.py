@@ -33,6 +33,8 @@ CLIENT_KEYS_MAX: Final = 16_384
 Only a hash of each key is stored, so a full table takes about 4 MiB however long the keys are.
 """
 TOKEN_KEYS_MAX: Final = 32
+UNKNOWN_TOKEN: Final = "unknown"
+"""Stands for a session that may have observed anything. Like every invalid token, it makes each first read strong."""
 _UNKNOWN_HOLDER: Final = "?"
 """Stored in place of a node's name if different nodes have acknowledged this client's eventual writes of a key."""
 _NO_WRITES: Final = 1 << 16

@@ -35,7 +35,7 @@ _BLOCKING_DIFFERENCES = """\
 - The functions for `update` and `merge=` can run on the client's thread, so they must not block or call the client.
 - If a lazy client cannot connect, the call raises `NotConnected` and the next call tries again.
 - `connect` raises `ConfigError` if eventlet has patched threads.
-- A forked process does not inherit what a session has observed. Pass the session's `token` to the child."""
+- In a forked process, a session's first read of each key is strong."""
 
 
 def client_page() -> Iterator[str]:

@@ -271,6 +271,16 @@ def test_a_forked_child_opens_its_own_connections(served: Any) -> None:
         assert len(series) == 2
 
 
+@pytest.mark.slow
+@pytest.mark.starts_process
+def test_a_session_in_a_forked_child_does_not_trust_one_replica_with_a_key_of_the_parent(served: Any) -> None:
+    with kvclient.sync.connect(served.nodes[0].address) as kv:
+        session = kv.session()
+        session.put("n", 1)
+        assert in_a_child(lambda: session.get("n").value) == "1"
+        assert (served.requests(m.SessionGet), [read.strong for read in served.requests(m.Get)]) == ([], [1])
+
+
 def test_an_unreferenced_client_closes_itself(served: Any) -> None:
     before = client_threads()
     items = kvclient.sync.connect(served.nodes[0].address).scan()
