@@ -279,7 +279,7 @@ _FAILURES = {
     409: "The ETag does not match, the key already exists, or a sum is out of bounds; not applied",
     431: "The request line and headers are too large; nothing was applied",
     500: "The operation failed or is not supported; see `errorCode` and `x-outcome`",
-    503: "No quorum, or overloaded; not applied and safe to retry",
+    503: "No quorum, or overloaded; not applied and safe to retry, unless `x-outcome` is `partial`",
     504: "The outcome is unknown; read the key to find out whether the write was applied",
 }
 
