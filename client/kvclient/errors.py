@@ -98,12 +98,14 @@ class OutcomeUnknown(KvError):
             nodes no longer have a record of the operation. Also False if the client was closed; another client can
             then repeat the call with the operation id.
         reason: The error message without its advice to retry with the operation id. Empty if it has no such advice.
+        item: The item that a `pop` may have deleted. None for other calls.
     """
 
     code = codes.OUTCOME_UNKNOWN
     outcome = "unknown"
     retryable = True
     reason: str = ""
+    item: Item | None = None
 
     def __init__(self, message: str, operation_id: str = "", *, retryable: bool = True) -> None:
         super().__init__(message)

@@ -196,15 +196,22 @@ def test_an_unknown_outcome_has_the_attributes_of_a_real_one(write):
 
 
 def test_only_a_pop_that_finds_its_key_can_have_an_unknown_outcome():
+    popped = set()
+
     async def program(kv, *, exists):
         for _ in range(12):
             if exists:
                 await retried(lambda: kv.put("job", 1))
-            with suppress(KvError):
+            try:
                 await kv.pop("job")
+            except OutcomeUnknown as error:
+                popped.add(error.item.value)
+            except KvError:
+                pass
 
     assert kinds_of(run(lambda kv: program(kv, exists=False))) == {"delay", "refusal"}
     assert kinds_of(each for each in run(lambda kv: program(kv, exists=True)) if each.method == "pop") == OF_WRITES
+    assert popped == {1}
 
 
 def test_a_put_after_a_pop_or_a_retried_update_is_no_lost_update():

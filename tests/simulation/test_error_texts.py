@@ -7,8 +7,6 @@ from simulation.small import inside, serving
 
 import kvclient
 from kvclient.ops.listings.scan_reader import ScanReader
-from kvclient.ops.requests import strong_write
-from kvclient.ops.requests.write_attempts import unknown_outcome
 from kvclient.wire.client_messages import SCAN_VALUES
 from kvnode.testing.simulation.world import MAIN
 
@@ -30,16 +28,3 @@ async def test_the_listing_of_one_dead_node_is_not_blamed_on_all_replicas(world)
         world.crash(world.host("n2").index)
         with pytest.raises(kvclient.NotConnected, match="n2 is not usable"):
             await reader.next_rows()
-
-
-@pytest.mark.patches
-@inside(serving)
-async def test_pop_advises_to_read_the_key(world, monkeypatch):
-    async def unanswered(context, *_):
-        raise unknown_outcome(context, "timed out", "id")
-
-    async with kvclient.connect(world.addresses) as kv:
-        await kv.put("job", 1)
-        monkeypatch.setattr(strong_write, "mutate", unanswered)
-        with pytest.raises(kvclient.OutcomeUnknown, match=r"read the key to check$"):
-            await kv.pop("job")

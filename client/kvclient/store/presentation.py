@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import wraps
 from typing import Any, Final, TypeVar
 
-from kvclient.errors import EtagMismatch, OperationRefused
+from kvclient.errors import EtagMismatch, OperationRefused, OutcomeUnknown
 from kvclient.item import Item, TypedItem
 from kvclient.store.base import StoreBase
 
@@ -41,7 +41,7 @@ def _call(method: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]
     async def call(self: StoreBase, /, *arguments: Any, **options: Any) -> Any:
         try:
             result = await method(self, *arguments, **options)
-        except (EtagMismatch, OperationRefused) as error:
+        except (EtagMismatch, OperationRefused, OutcomeUnknown) as error:
             _presented(self, error)
             raise
         return _presented(self, result)
@@ -64,4 +64,6 @@ def _presented(store: StoreBase, result: Any) -> Any:
         return {key: _presented(store, each) for key, each in result.items()}
     if isinstance(result, EtagMismatch | OperationRefused):
         result.current = _presented(store, result.current)
+    elif isinstance(result, OutcomeUnknown):
+        result.item = _presented(store, result.item)
     return result

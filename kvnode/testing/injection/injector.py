@@ -265,8 +265,11 @@ class Injector(ObserverWrapper):
             return await hide(run, error=unknown(None, retryable=False))
         # Only a pop that finds the key writes, and its error has the id of that delete.
         if (item := await store.get(key, consistency="strong", max_age=0, timeout=timeout_s)) is not None:
+            error = unknown(operation_id)
+            error.item = item
+            delete = partial(store.delete, key, etag=item.etag, timeout=timeout_s, operation_id=operation_id)
             with suppress(EtagMismatch):
-                await hide(partial(store.delete, key, etag=item.etag, timeout=timeout_s, operation_id=operation_id))
+                await hide(delete, error=error)
         fault.put_back()
         return await run()
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvclient import InvalidRequest
+from kvclient import InvalidRequest, OutcomeUnknown
 from kvclient.internal import Glob, reporting_progress
 from kvnode.tools.admin import output
 from kvnode.tools.admin.output import JsonText
@@ -29,7 +29,7 @@ from kvnode.tools.cli.options import (
 )
 
 if TYPE_CHECKING:
-    from kvclient import Kv, Ttl
+    from kvclient import Item, Kv, Store, Ttl
 
 
 @command(short_help="Store a value.")
@@ -191,13 +191,24 @@ def touch(key: str, ttl: Ttl, cluster: ClusterOptions, as_json: bool) -> None:
 def pop(key: str, cluster: ClusterOptions, raw: bool, as_json: bool) -> None:
     """Delete KEY and print the value that it had, as `get` does. The exit code is 1 if the key does not exist.
 
-    Of several concurrent commands, exactly one prints the value.
+    Of several concurrent commands, exactly one prints the value. If the outcome is unknown, the item that may have been
+    deleted goes to stderr.
     """
     from kvnode.tools.bulk import jsonl
 
     if raw and as_json:
         raise click.UsageError("use either --raw or --json, not both")
-    item = cluster.use(lambda store: store.pop(key))
+
+    async def work(store: Store) -> Item | None:
+        try:
+            return await store.pop(key)
+        except OutcomeUnknown as error:
+            if error.item is not None:  # this may be the only copy that is left
+                output.notice("this item may have been deleted:")
+                output.echo(JsonText(jsonl.item_json(error.item)), err=True)
+            raise
+
+    item = cluster.use(work)
     if item is None:
         _exit_not_found(key, cluster)
     elif as_json:

@@ -2,7 +2,7 @@
 
 Only one delete can match an ETag, and it is retried under one operation id (R23), so exactly one caller gets each
 value. The nodes cannot do this in one step, because the table in which they remember outcomes for retries has no space
-for the value.
+for the value. An unknown outcome therefore carries the item, and the caller can settle it by repeating the delete.
 
 A pop that finds no value normally writes nothing, so that polling costs no writes and hides no eventual put. Only a key
 that `get_or_compute` is computing gets a tombstone, which keeps the outdated result from being stored (R205).
@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from typing import Final
 
 from kvclient import runtime
-from kvclient.errors import DeadlineExceeded, KvError, advise_without_id
+from kvclient.errors import DeadlineExceeded, OutcomeUnknown, advise_without_id
 from kvclient.item import Item
 from kvclient.ops.requests import results, strong_write
 from kvclient.ops.requests.batch import each
@@ -28,9 +29,22 @@ from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, DELETE, Appl
 from kvclient.wire.lock_keys import computation_key, marker_key
 from kvclient.wire.values import body_is_absent
 
+_RESERVED_FRACTION: Final = 0.25
+"""The part of the timeout that must be left to start a delete, so that it can end and, if necessary, be retried."""
+_SETTLE: Final = (
+    "call delete(key, etag=error.item.etag, operation_id=error.operation_id), and use error.item if that succeeds"
+)
+
 
 async def take(
-    context: ClientContext, seen: SessionVersions, name: bytes, item: Item | None, deadline_s: float, w: int
+    context: ClientContext,
+    seen: SessionVersions,
+    name: bytes,
+    item: Item | None,
+    *,
+    deadline_s: float,
+    timeout_s: float,
+    w: int,
 ) -> Item | None:
     """Delete the key of `item` if its ETag is unchanged, and retry with the current item after each conflict.
 
@@ -39,11 +53,11 @@ async def take(
     races = 0
     while item is not None:
         left_s = deadline_s - context.loop.time()
-        if left_s <= 0:
+        if left_s <= _RESERVED_FRACTION * timeout_s:
             late = DeadlineExceeded(f"{item.key!r:.80} could not be popped in time, after {races} conflicts: try again")
             raise context.pool.stalls.explain(late)
         change = Mutation(name, DELETE, CHECK_ETAG, item.etag, w=w)
-        reply = await _delete(context, change, left_s)
+        reply = await _delete(context, change, left_s, item)
         if isinstance(reply, Applied):
             results.version_applied(seen, item.key, change, reply)
             return item
@@ -66,17 +80,18 @@ async def delete_absent(
 ) -> Item | None:
     """Give a key without a value a new tombstone, and return None. If the key has a value, only return its item."""
     change = Mutation(name, DELETE, CHECK_ABSENT, w=w)
-    reply = await _delete(context, change, max(0.001, deadline_s - context.loop.time()))
+    reply = await _delete(context, change, max(0.001, deadline_s - context.loop.time()), item=None)
     if isinstance(reply, Conflict):
         return results.current_item(seen, key, change, reply)
     results.version_applied(seen, key, change, reply)
     return None
 
 
-async def _delete(context: ClientContext, change: Mutation, timeout_s: float) -> Applied | Conflict:
+async def _delete(context: ClientContext, change: Mutation, timeout_s: float, item: Item | None) -> Applied | Conflict:
     try:
         reply, _ = await strong_write.mutate(context, change, timeout_s)
-    except KvError as error:
-        advise_without_id(error, "read the key to check")
+    except OutcomeUnknown as error:
+        error.item = item
+        advise_without_id(error, "repeat the call" if item is None else _SETTLE)
         raise
     return reply

@@ -112,6 +112,8 @@ def _remedy_of(trial: Trial) -> str:
         remedy = "assume that the library's call may have taken effect, and check that before you repeat it or undo it"
     elif call.site.method == "atomically":
         remedy = "let the transaction also write a key such as paid/17, and do nothing if it finds that key"
+    elif call.site.method == "pop":
+        remedy = "use `error.item` if `delete(key, etag=error.item.etag, operation_id=error.operation_id)` succeeds"
     elif CALLS[call.site.method].takes_operation_id:
         remedy = (
             "give the call and its retries one `operation_id`, or read the key strongly before you repeat or undo it"

@@ -288,7 +288,8 @@ def test_the_report_counts_the_calls_without_a_fault_and_names_the_faults_that_n
     ("site", "process", "error", "remedy"),
     [
         (SweepSite("shop.py:2", "incr"), 7, "the call raised `OutcomeUnknown`", "`operation_id`"),
-        (SweepSite("shop.py:2", "pop"), 7, "the call raised `OutcomeUnknown`", "read the key"),
+        (SweepSite("shop.py:2", "pop"), 7, "the call raised `OutcomeUnknown`", "`error.item`"),
+        (SweepSite("shop.py:2", "get_or_compute"), 7, "the call raised `OutcomeUnknown`", "read the key"),
         (SweepSite("shop.py:2", "atomically"), 7, "the call raised `OutcomeUnknown`", "also write a key"),
         (SweepSite("shop.py:2", "incr", library_line="axes.py:9"), 7, "the call raised `OutcomeUnknown`", "library"),
         (SweepSite("POST /v1.0/state (tea)", "put"), 0, "the gateway answered 504", "read the key"),
