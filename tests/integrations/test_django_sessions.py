@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,7 +12,7 @@ import pytest
 from support.applications import require, url_of
 from support.real_clusters import RealCluster
 
-import kvclient
+import kvclient.sync
 from kvnode.local.plan import free_ports
 
 pytestmark = pytest.mark.extras
@@ -72,3 +74,43 @@ def test_a_cache_that_hides_outages_is_refused(use_cache: Any, shared_cluster: R
 
     with pytest.raises(ImproperlyConfigured, match="IGNORE_EXCEPTIONS"):
         use_cache(url_of(shared_cluster), IGNORE_EXCEPTIONS=True)()
+
+
+class LogoutOnEncoding:
+    """A serializer that runs `interruption` once, between the check and the write of Django's own `save`."""
+
+    interruption = None
+    loads = staticmethod(pickle.loads)
+
+    def dumps(self, value: Any) -> bytes:
+        interruption, self.interruption = self.interruption, None
+        if interruption:
+            interruption()
+        return pickle.dumps(value)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_save_does_not_undo_a_concurrent_logout(use_cache: Any, shared_cluster: RealCluster, is_async: bool) -> None:
+    from django.contrib.sessions.backends.base import UpdateError
+
+    serializer = LogoutOnEncoding()
+    ours = use_cache(url_of(shared_cluster), serializer=serializer)
+    session = ours()
+
+    def save() -> None:
+        asyncio.run(session.asave()) if is_async else session.save()
+
+    for visits in (1, 2):
+        session["visits"] = visits
+        session.set_expiry(3600 * visits)
+        save()
+    key = session.session_key
+    assert ours(key).get("visits") == 2
+    with kvclient.sync.connect(url_of(shared_cluster), consistency="strong") as kv:
+        expires_at = kv.get(session._cache._key(session.cache_key, None)).expires_at
+    assert 3600 < expires_at.timestamp() - time.time() < 7201
+
+    serializer.interruption = ours(key).delete
+    with pytest.raises(UpdateError):
+        save()
+    assert not session.exists(key)

@@ -131,6 +131,23 @@ class ObjectCache:
             return False
         return True
 
+    def replace(self, key: str, value: Any, timeout_s: float | None) -> bool:
+        """Store an object if `key` exists, in one atomic step, and return whether it existed."""
+        if has_passed(timeout_s):
+            return self.delete(key)
+        encoded = self._codec.encode(value)
+
+        def replaced(current: object) -> Any:
+            if current is None:
+                raise KeyError(key)
+            return encoded
+
+        try:
+            self._kv.update(key, replaced, ttl=to_ttl(timeout_s))
+        except KeyError:
+            return False
+        return True
+
     def delete(self, key: str) -> bool:
         """Delete `key`, and return whether it existed."""
         if self._kv.pop(key) is not None:

@@ -163,6 +163,10 @@ class KvnodeCache(BaseCache):
         """Store a value if `key` does not exist. Of several concurrent callers, exactly one gets True."""
         return self._objects.add(self._key(key, version), value, self.get_backend_timeout(timeout))
 
+    def _replace(self, key: Any, value: Any, timeout: Any) -> bool:
+        """Store a value only if `key` exists, and return whether it did. Django's caches have no such method."""
+        return self._objects.replace(self._key(key, None), value, self.get_backend_timeout(timeout))
+
     @_in_outage()
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Set the expiry of `key`, and return whether it exists."""
@@ -210,6 +214,7 @@ class KvnodeCache(BaseCache):
     aset = in_thread(set)  # noqa: A003
     aset_many = in_thread(set_many)
     aadd = in_thread(add)
+    _areplace = in_thread(_replace)
     atouch = in_thread(touch)
     aincr = in_thread(incr)
     adelete = in_thread(delete)

@@ -1,7 +1,8 @@
-"""Django's cache sessions, changed to raise during an outage; see docs/how-to/use-django.md.
+"""Django's cache sessions, changed so that a logout is final; see docs/how-to/use-django.md.
 
 Django's own engine treats a failed read as a missing session, and forgets the session's key. A logout then deletes
-nothing, and the cookie works again after the outage. Both engines store the same keys and values.
+nothing, and the cookie works again after the outage. It also saves a session with a read and then a write, and so
+undoes a logout between the two. Both engines store the same keys and values.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from django.contrib.sessions.backends import cache
+from django.contrib.sessions.backends.base import UpdateError
 from django.core.exceptions import ImproperlyConfigured
 
 from kvclient.errors import InvalidRequest, KvError
@@ -41,6 +43,31 @@ class SessionStore(cache.SessionStore):
         with _unusable_as_missing():
             data = await self._cache.aget(await self.acache_key())
         return self._or_new(data)
+
+    def save(self, must_create: bool = False) -> None:
+        """Store the session. Raise `UpdateError` if it has ended, as Django's database sessions do."""
+        if must_create or not self._can_replace:
+            super().save(must_create)
+            return
+        data = self._get_session()  # this clears the key of a session that has ended
+        if self.session_key is None or not self._cache._replace(self.cache_key, data, self.get_expiry_age()):
+            raise UpdateError
+
+    async def asave(self, must_create: bool = False) -> None:
+        """Store the session, as `save` does."""
+        if must_create or not self._can_replace:
+            await super().asave(must_create)
+            return
+        data = await self._aget_session()
+        if self.session_key is None:
+            raise UpdateError
+        if not await self._cache._areplace(await self.acache_key(), data, await self.aget_expiry_age()):
+            raise UpdateError
+
+    @property
+    def _can_replace(self) -> bool:
+        """Whether the session has a key, in a cache of ours. A subclass with its own `set` must see every value."""
+        return self.session_key is not None and type(self._cache).set is KvnodeCache.set
 
     def _or_new(self, data: Any) -> Any:
         if data is not None:
