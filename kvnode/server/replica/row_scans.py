@@ -19,7 +19,6 @@ from kvnode.core.model.value_object import ValueObject
 from kvnode.core.paxos.register import visible_body
 from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.deltas import Deltas
-from kvnode.server.replica.gaps import is_deleted
 from kvnode.server.replica.row_traits import held_bytes
 from kvnode.server.replica.scan_cache import plain_body
 from kvnode.server.storage.engine import Engine
@@ -130,9 +129,10 @@ class RowScans:
         """
         register = self._cache.get(key)
         key_state = stored if register is None else register.durable
-        if key_state.accepted_ballot or has_write_intent(key_state):
-            return not is_deleted(key_state)  # a proposal that only repeats a tombstone hides no write (R96)
-        return body_tag(key_state.overlay, ENTRY_BODY_AT) >= EMPTY_CRDT
+        # A proposal builds on every write that was chosen before it, so one that repeats the visible value hides none.
+        if key_state.accepted_ballot and key_state.accepted.body != visible_body(key_state):
+            return True
+        return has_write_intent(key_state) or body_tag(key_state.overlay, ENTRY_BODY_AT) >= EMPTY_CRDT
 
     def visible(self, key: bytes, stored: KeyState, now_ms: int) -> bytes:
         """Return the encoded value that a reader sees for a key (R8), or empty bytes if the key is absent or expired.

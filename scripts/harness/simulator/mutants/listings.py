@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from kvclient.net.routing.routing_table import Table
 from kvclient.ops.listings.scan_reader import ScanReader, _Stream
+from kvclient.wire.values import body_is_absent
+from kvnode.core.model.record import KeyState
+from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.coordinator.page import PageReader
 from kvnode.server.coordinator.partition_sets import PartitionSets
@@ -27,6 +30,19 @@ def index_omits_tombstones(patch: Patcher) -> None:
 def index_omits_unwritten_keys(patch: Patcher) -> None:
     """Leave out the committed keys whose first row has not reached the disk."""
     patch.setattr(RowScans, "_rowless_between", lambda scans, start, end: [])
+
+
+def any_overwrite_counts_as_a_repeat(patch: Patcher) -> None:
+    """List a key as decided if both its visible value and its proposal exist, although they differ."""
+    may_hide = RowScans.may_hide
+
+    def mutated(scans: RowScans, key: bytes, stored: KeyState) -> bool:
+        register = scans._cache.get(key)
+        state = stored if register is None else register.durable
+        is_overwrite = not (body_is_absent(state.accepted.body) or body_is_absent(visible_body(state)))
+        return may_hide(scans, key, stored) and not is_overwrite
+
+    patch.setattr(RowScans, "may_hide", mutated)
 
 
 def one_gap_stands_for_all(patch: Patcher) -> None:

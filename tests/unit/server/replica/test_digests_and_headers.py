@@ -301,6 +301,26 @@ def test_a_row_with_a_proposal_stays_undecided_in_repeated_scans():
     assert replica.page(m.SCAN_VALUES | m.SCAN_UNDECIDED) == [("key", b"")]
 
 
+def with_proposal(row, body):
+    return row._replace(promised=ballot(3), accepted_ballot=ballot(3), accepted=Record(body, b""))
+
+
+VALUE = visible_body(state(1))
+COMMITTED = EMPTY_KEY_STATE._replace(committed_ballot=ballot(1), committed=Record(VALUE, b""))
+
+
+@pytest.mark.parametrize("row", [COMMITTED, state(1)], ids=["committed", "eventual"])
+@pytest.mark.parametrize("option", [m.SCAN_UNDECIDED, m.SCAN_MARKS])
+def test_a_proposal_that_repeats_the_visible_value_leaves_its_key_decided(row, option):
+    """R71. The hedges of a finished put make such proposals, and a scan would pay a round trip to read the key."""
+    assert Replica({KEY: with_proposal(row, VALUE)}).page(m.SCAN_VALUES | option) == [("key", VALUE)]
+
+
+def test_a_proposal_of_the_same_content_with_another_version_is_undecided():
+    replica = Replica({KEY: with_proposal(COMMITTED, visible_body(state(2)))})
+    assert replica.page(m.SCAN_VALUES | m.SCAN_UNDECIDED) == [("key", b"")]
+
+
 @pytest.mark.parametrize("needs_recovery", [NO_BALLOT, ballot(2)])
 @pytest.mark.parametrize("accepted_ballot", [NO_BALLOT, ballot(2)])
 @pytest.mark.parametrize("now_ms", [4, 5])
