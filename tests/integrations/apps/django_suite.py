@@ -20,6 +20,9 @@ settings.configure(
 django.setup()
 
 from cache import tests as upstream  # noqa: E402
+from sessions_tests import tests as sessions  # noqa: E402
+
+from kvclient.integrations.django_sessions import SessionStore  # noqa: E402
 
 
 # Django leaves out the same two caches for Redis and Memcached, which do not cull either.
@@ -28,4 +31,9 @@ class KvnodeCacheTests(upstream.BaseCacheTests, TestCase):
     pass
 
 
-sys.exit(DiscoverRunner().run_tests(["__main__.KvnodeCacheTests", "sessions_tests.tests.CacheSessionTests"]))
+class KvnodeSessionTests(sessions.CacheSessionTests):
+    backend = SessionStore
+
+
+SUITES = ["__main__.KvnodeCacheTests", "__main__.KvnodeSessionTests", "sessions_tests.tests.CacheSessionTests"]
+sys.exit(DiscoverRunner().run_tests(SUITES))
