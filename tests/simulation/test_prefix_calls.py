@@ -371,3 +371,46 @@ def test_a_count_of_large_values_lists_them_instead():
         assert await kv.count("k") == 7
 
     run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", [keys, lambda kv: kv.count("k"), lambda kv: kv.delete_prefix("k")])
+def test_without_a_quorum_a_strong_listing_fails_as_soon_as_a_strong_get(call):
+    async def scenario(kv, sim):
+        sim.faults.kill("n1", "n2")
+        await asyncio.sleep(2)
+        began_s = sim.now
+        with pytest.raises(QuorumUnreachable):
+            await call(kv)
+        assert sim.now - began_s < 0.3
+
+    run(scenario, consistency="strong")
+
+
+@pytest.mark.slow
+def test_a_strong_listing_works_as_soon_as_a_strong_get_works_again():
+    """The surviving node still calls itself degraded, and the client has yet to connect to the restarted one."""
+
+    async def scenario(kv, sim):
+        sim.faults.kill("n1", "n2")
+        await asyncio.sleep(5)
+        sim.faults.restart("n2")
+        while isinstance((await kv.get_many(["k"], raise_errors=False))["k"], QuorumUnreachable):
+            pass
+        assert await keys(kv) == []
+
+    run(scenario, consistency="strong")
+
+
+@pytest.mark.slow
+def test_a_strong_scan_that_has_begun_waits_for_its_quorum_to_return():
+    async def scenario(kv, sim):
+        await kv.put_many({f"k{number:04}": bytes(200_000) for number in range(60)})
+        scan = kv.scan("k", timeout=10)
+        await anext(scan)
+        sim.faults.kill("n1", "n2")
+        await asyncio.sleep(2)
+        asyncio.get_running_loop().call_later(2, sim.faults.restart, "n1", "n2")
+        assert len([item async for item in scan]) == 59
+
+    run(scenario, consistency="strong")
