@@ -93,7 +93,7 @@ class BackgroundTasks:
         self.txn_recovery = TxnRecovery(rpcs.peers, registers, transactions, runtime.clock, identities.own.node_id)
         registers.listeners.append(self.trees.on_change)
         registers.special_listeners += [self.purge.on_change, self.txn_recovery.on_change, self.walker.on_change]
-        self._dead_values = DeadValues(view, engine, registers, strong, self.purge.index, budget, clock)
+        self._dead_values = DeadValues(rpcs.peers, engine, registers, strong, self.purge.index, budget, clock)
         self.compaction = Compaction(rpcs, engine, self.trees, self._dead_values, clock)
         for listener in (self.resolver, self.purge, tombstones, self.txn_recovery):
             self.walker.listen(listener)

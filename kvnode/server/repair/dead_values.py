@@ -27,9 +27,9 @@ from kvnode.core.model.operation import ACCEPT_AGAIN, RESOLVE, Result
 from kvnode.core.model.record import KeyState, entry_body, entry_version, expiry_ms
 from kvnode.core.model.row_key import partition_prefix
 from kvnode.core.paxos.register import visible_body
+from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.rpc import Inbox, Rpc, Steps, Waiting, sleep
-from kvnode.server.cluster.view import View
 from kvnode.server.coordinator.hints import store as hints
 from kvnode.server.coordinator.ring_change import may_coordinate
 from kvnode.server.coordinator.strong.rounds import Strong
@@ -90,7 +90,7 @@ class DeadValues:
 
     def __init__(
         self,
-        view: View,
+        peers: Peers,
         engine: Engine,
         registers: Registers,
         strong: Strong,
@@ -98,7 +98,8 @@ class DeadValues:
         budget: RepairBudget,
         clock: Clock,
     ) -> None:
-        self._view = view
+        self._peers = peers
+        self._view = peers.view
         self._engine = engine
         self._registers = registers
         self._strong = strong
@@ -171,13 +172,16 @@ class DeadValues:
                 return f"it keeps the sum of a deleted counter in case the add is retried; {_AGAIN} in {left_s} s"
             if len(keys) < count or waits_until_ms > self._clock.wall_ms():
                 progress_s = self._clock.monotonic_s()
-            elif self._clock.monotonic_s() - progress_s > _NO_PROGRESS_S_MAX:
+            elif self._clock.monotonic_s() - progress_s > _NO_PROGRESS_S_MAX or not any(map(self._has_quorum, keys)):
                 return (
                     f"at least {count:,} of its keys wait for a majority of their replicas, a transaction or a"
                     f" transfer; {_AGAIN} when `kvnode status` reports no problem"
                 )
             yield from self._run_rounds(rpc, due, tried)
         return ""
+
+    def _has_quorum(self, key: bytes) -> bool:
+        return self._view.of_key(key).voters.can_complete_round(self._peers.up)
 
     def _review(self, keys: dict[bytes, _Dead], waited_s: float) -> Waiting[list[tuple[bytes, int]]]:
         """Update `keys` and remove those that are done. Return those that need a round now, each with its size."""

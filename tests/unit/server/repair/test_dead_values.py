@@ -87,8 +87,10 @@ async def test_a_node_without_a_majority_says_that_it_keeps_an_expired_value(wor
     world.crash(1)
     world.crash(2)
     await asyncio.sleep(3)
+    began_s = world.loop.time()
     (leftover,) = await compact(world, 0)
     assert "wait for a majority" in leftover
+    assert world.loop.time() - began_s < 2
 
 
 @inside(serving)
