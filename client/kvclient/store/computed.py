@@ -88,6 +88,7 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
             wait: Seconds to wait for the computations of other callers. None waits indefinitely, and 0 not at all.
             lock_ttl: Seconds after which another caller takes over if this one stalls, is cut off or dies. The lock is
                 renewed in the background, so `function` may take longer. A caller that has lost it stores nothing.
+                While a large result is sent, the lock lasts at least as long as `timeout`.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
             timeout: Seconds allowed for each read or write of `key`. None uses the store's timeout, which is 5 unless
@@ -186,8 +187,7 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
     ) -> Item[V] | FillLease:
         name = self._defaults.row_name(call.key)
         timeout_s = self._defaults.timeout(call.timeout)
-        lock_left_s = None if holder is None else partial(_left_s, holder)
-        fill_lease = FillLease(self._context, self._seen, name, timeout_s, lock_left_s)
+        fill_lease = FillLease(self._context, self._seen, name, timeout_s, holder)
         await held.enter_async_context(fill_lease.observed())
         item = await self._read_again(call)  # another caller may have just finished
         if (observer := self._context.hook.observer) is not None:
@@ -275,10 +275,6 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
             return self._present(item)
         current = await self._read_again(call)
         return self._present(new_item(key, NO_VERSION, create.content, (0, 0), None)) if current is None else current
-
-
-def _left_s(holder: Holder) -> float:
-    return 0.0 if holder.loss._is_over else holder.loss.remaining_s
 
 
 def _is_same_holder(one: Item | None, other: Item | None) -> bool:

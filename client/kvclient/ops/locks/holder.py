@@ -60,6 +60,8 @@ class Holder:
         self._is_released = False
         """Whether the program has released the lock while it still held it."""
         self._timer = RenewalTimer(context.pool.stalls)
+        self._extended: asyncio.Future[None] | None = None
+        """Resolves when a renewal that began after `extend` has succeeded."""
         self.taken: asyncio.Future[KvError | None] = context.loop.create_future()
         """Resolves to None when the lock is acquired, or to the error if acquiring it fails."""
         self.task = context.pool.start(self._keep())
@@ -111,6 +113,17 @@ class Holder:
                 f"{self._describe_loss()} before its block ended, so another holder may have run at the same time:"
                 " check what the block has changed, and fence its writes with lease="
             )
+
+    def left_s(self) -> float:
+        """Return the time for which the lock is still held, unless it is renewed."""
+        return 0.0 if self.loss._is_over else self.loss.remaining_s
+
+    async def extend(self, ttl_s: float) -> None:
+        """Raise the TTL to at least `ttl_s`, and renew the lock now. Return once it is renewed or lost."""
+        self._ttl_s = max(self._ttl_s, ttl_s)
+        self._extended = self.context.loop.create_future()
+        self._timer.wake()
+        await asyncio.wait((self._extended, self.task), timeout=ttl_s, return_when=asyncio.FIRST_COMPLETED)
 
     async def delete_through(self, store: LockStore) -> None:
         """Release the lock through another client, because the event loop that acquired it has been closed."""
@@ -168,7 +181,9 @@ class Holder:
         """
         began_s = runtime.now_s()
         is_first = self.etag is None
-        ttl_s = self._ttl_s + self._spare_s
+        lease_s = self._ttl_s  # `extend` may raise it while this write is in flight
+        extended = self._extended
+        ttl_s = lease_s + self._spare_s
         value = {"token": self.token, "holder": self._value}
         if self.token and (not self._sent or value != self._sent[-1]):
             self._sent.append(contents.decode(contents.encode(value)))
@@ -176,7 +191,9 @@ class Holder:
             self.key, value, create=is_first, etag=self.etag, consistency="strong", ttl=ttl_s, timeout=timeout_s
         )
         self.etag = item.etag
-        self.loss.at_s = began_s + self._ttl_s
+        self.loss.at_s = began_s + lease_s
+        if extended is not None and not extended.done():
+            extended.set_result(None)
 
     async def _delete(self) -> None:
         try:

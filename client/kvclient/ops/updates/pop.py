@@ -11,6 +11,7 @@ that `get_or_compute` is computing gets a tombstone, which keeps the outdated re
 from __future__ import annotations
 
 import asyncio
+from enum import Enum, auto
 from functools import partial
 from typing import Final
 
@@ -23,6 +24,7 @@ from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.first_error import raise_first_error
 from kvclient.ops.requests.mutation import Mutation
 from kvclient.ops.requests.read import strong_body
+from kvclient.ops.updates.fill_lease import VALID_S
 from kvclient.ops.updates.update import RACE_PAUSE_S
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, DELETE, Applied, Conflict
@@ -34,6 +36,14 @@ _RESERVED_FRACTION: Final = 0.25
 _SETTLE: Final = (
     "call delete(key, etag=error.item.etag, operation_id=error.operation_id), and use error.item if that succeeds"
 )
+
+
+class Computing(Enum):
+    """Whether a `get_or_compute` may have been computing a key since a `pop` of that key began."""
+
+    NEVER = auto()
+    EARLIER = auto()
+    NOW = auto()
 
 
 async def take(
@@ -68,11 +78,18 @@ async def take(
     return None
 
 
-async def is_being_computed(context: ClientContext, prefix: bytes, key: str, deadline_s: float) -> bool:
-    """Return whether a `get_or_compute` may be computing `key`, in the store whose names start with `prefix`."""
+async def computing(context: ClientContext, prefix: bytes, key: str, began_s: float, deadline_s: float) -> Computing:
+    """Look for the computations of `key`, in the store whose names start with `prefix`.
+
+    `began_s` is the `runtime.now_s()` at which the `pop` began.
+    """
     names = [prefix + computation_key(key).encode(), prefix + marker_key(key).encode()]
     bodies = raise_first_error(await each(names, partial(strong_body, context, deadline_s=deadline_s, value=False)))
-    return not all(map(body_is_absent, bodies.values()))
+    if not all(map(body_is_absent, bodies.values())):
+        return Computing.NOW
+    # A lock or a marker that has ended leaves a tombstone, which no purge removes within `VALID_S`.
+    may_have_ended = any(bodies.values()) or runtime.now_s() - began_s >= VALID_S
+    return Computing.EARLIER if may_have_ended else Computing.NEVER
 
 
 async def delete_absent(

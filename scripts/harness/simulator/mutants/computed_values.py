@@ -83,22 +83,26 @@ def delete_prefix_ignores_computations(patch: Patcher) -> None:
 
 
 def pop_ignores_computations(patch: Patcher) -> None:
-    async def never(*arguments: object) -> bool:
-        return False
+    async def never(*arguments: object) -> pop.Computing:
+        return pop.Computing.NEVER
 
-    patch.setattr(pop, "is_being_computed", never)
+    patch.setattr(pop, "computing", never)
+
+
+def pop_ignores_computations_that_have_just_ended(patch: Patcher) -> None:
+    computing = pop.computing
+
+    async def mutated(*arguments: Any) -> pop.Computing:
+        found = await computing(*arguments)
+        return pop.Computing.NEVER if found is pop.Computing.EARLIER else found
+
+    patch.setattr(pop, "computing", mutated)
 
 
 def a_write_outlasts_its_lock(patch: Patcher) -> None:
-    left_s = computed._left_s
-    patch.setattr(computed, "_left_s", lambda holder: inf if left_s(holder) > 0 else 0.0)
+    left_s = fill_lease.FillLease._lock_left_s
+    patch.setattr(fill_lease.FillLease, "_lock_left_s", lambda lease: inf if left_s(lease) > 0 else 0.0)
 
 
 def a_result_is_sent_without_its_lock(patch: Patcher) -> None:
-    begin = fill_lease.FillLease.__init__
-
-    def mutated(lease: Any, *arguments: Any, **options: Any) -> None:
-        begin(lease, *arguments, **options)
-        lease._lock_left_s = lambda: inf
-
-    patch.setattr(fill_lease.FillLease, "__init__", mutated)
+    patch.setattr(fill_lease.FillLease, "_lock_left_s", lambda lease: inf)
