@@ -963,7 +963,7 @@ class Store(StoreHandle[V], GuessedMethods):
             wait: Seconds to wait for the computations of other callers. None waits indefinitely, and 0 not at all.
             lock_ttl: Seconds after which another caller takes over if this one stalls, is cut off or dies. The lock is
                 renewed in the background, so `function` may take longer. A caller that has lost it stores nothing.
-                While a large result is sent, the lock lasts at least as long as `timeout`.
+                While a large result is sent, the lock is extended to `timeout`, but to at most 50 seconds.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
             timeout: Seconds allowed for each read or write of `key`. None uses the store's timeout, which is 5 unless
