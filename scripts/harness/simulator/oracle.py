@@ -408,7 +408,7 @@ class Oracle:
         below, above = known.records[earlier], known.records[later]
         if above.version == ABSENT_VERSION and self.tombstones.is_settled(key, earlier):
             return  # a placeholder has been stored as if the purge had finished (R38)
-        if below.version > above.version:
+        if below.version > above.version and not self.tombstones.may_precede(key, earlier, above.version):
             fail_check("chosen record was skipped", f"{_name(key)}: {_record(above)} follows {_record(below)}")
         if below.version == above.version and below.body != above.body:
             fail_check("one version has two values", f"{_name(key)}: {_record(below)}, {_record(above)}")

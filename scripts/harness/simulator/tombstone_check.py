@@ -93,6 +93,16 @@ class TombstoneChecker:
         state = self._states.get(key)
         return state is not None and ballot in state.settled
 
+    def may_precede(self, key: bytes, ballot: Ballot, version: Version) -> bool:
+        """Return whether the tombstone at `ballot` may be followed by a smaller `version`, before a removal is durable.
+
+        Once all N replicas have settled it, each may remove it, and start the key's versions again while that removal
+        is still on its way to the disk (R38). The write must be newer than the tombstone, or it would have reappeared.
+        """
+        state = self._states.get(key)
+        is_removable = state is not None and 0 < self.replicas <= state.settled.get(ballot, 0).bit_count()
+        return is_removable and timestamp_to_ms(version_timestamp(version)) > ballot_ms(ballot)
+
     def version(self, key: bytes) -> Version:
         """Return the version of the newest purged tombstone of `key`, or an empty version if there is none."""
         state = self._states.get(key)
