@@ -13,7 +13,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from support.accounts import NOBODY
+from support.accounts import UNPRIVILEGED_UID
 from support.real_clusters import kvnode
 from support.skips import needs_root
 
@@ -62,7 +62,7 @@ def try_all():
     return results | {{name: connect(at[name]) for name in ("node", "proxy")}}
 
 assert set((results := try_all()).values()) == {{"served"}}, results  # it also imports all that the calls need
-os.setuid({NOBODY})
+os.setuid({UNPRIVILEGED_UID})
 print(json.dumps(try_all()))
 """
 
@@ -102,7 +102,7 @@ def test_another_account_gets_only_health_and_metrics_unless_it_is_let_in(
     results = results_of_another_account(tmp_path / "cluster", clients, token)
     assert {name for name, result in results.items() if result != "served"} == refusing, results
     for name in refusing:
-        assert f"comes from user id {NOBODY}" in results[name]
+        assert f"comes from user id {UNPRIVILEGED_UID}" in results[name]
         assert ('clients = "users"' if name in ("node", "proxy") else "DAPR_API_TOKEN") in results[name]
 
 

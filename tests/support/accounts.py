@@ -12,7 +12,7 @@ from kvclient.net.addressing import socket_owners
 from kvclient.net.addressing.socket_owners import End
 from kvnode.util.accounts import AccountCheck
 
-NOBODY = 65534
+UNPRIVILEGED_UID = 65534
 OTHER_UID = 54321
 
 

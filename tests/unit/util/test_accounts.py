@@ -16,7 +16,7 @@ from typing import Any
 
 import psutil
 import pytest
-from support.accounts import NOBODY, OTHER_UID, needs_ipv6
+from support.accounts import OTHER_UID, UNPRIVILEGED_UID, needs_ipv6
 from support.skips import needs_root
 
 from kvclient.net.addressing import socket_owners
@@ -75,8 +75,8 @@ def test_a_lookup_finds_the_caller_in_each_address_family(lookup: Lookup, listen
 @needs_root
 @pytest.mark.parametrize("lookup", OF_LINUX)
 def test_a_lookup_finds_the_callers_account_and_not_the_servers(lookup: Lookup) -> None:
-    with connected(user=NOBODY) as (_, accepted):
-        assert lookup(*ends_of(accepted)) == NOBODY
+    with connected(user=UNPRIVILEGED_UID) as (_, accepted):
+        assert lookup(*ends_of(accepted)) == UNPRIVILEGED_UID
 
 
 @pytest.mark.parametrize("lookup", OF_LINUX)

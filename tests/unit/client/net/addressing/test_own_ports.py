@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.accounts import NOBODY, OTHER_UID, needs_ipv6
+from support.accounts import OTHER_UID, UNPRIVILEGED_UID, needs_ipv6
 from support.scripted_cluster import set_hedging
 from support.skips import needs_root
 
@@ -65,9 +65,9 @@ def pretend_owner(monkeypatch: pytest.MonkeyPatch, owner: int | None) -> None:
 def test_a_server_must_belong_to_the_owner_of_the_cluster(ends: Ends, data_dir: Path) -> None:
     client, server = ends
     assert not refusal(client)
-    os.fchown(server.fileno(), NOBODY, -1)
-    assert f"(user id {NOBODY}) listens on the port of your local cluster in {data_dir};" in refusal(client)
-    os.chown(data_dir, NOBODY, -1)  # as if sudo had kept the home directory of the cluster's owner
+    os.fchown(server.fileno(), UNPRIVILEGED_UID, -1)
+    assert f"(user id {UNPRIVILEGED_UID}) listens on the port of your local cluster in {data_dir};" in refusal(client)
+    os.chown(data_dir, UNPRIVILEGED_UID, -1)  # as if sudo had kept the home directory of the cluster's owner
     assert not refusal(client)
 
 
