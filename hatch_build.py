@@ -121,7 +121,7 @@ class CompileHook(BuildHookInterface[Any]):
             return []
         libraries = [each for each in self.metadata.core.dependencies if each.startswith(LIBRARIES)]
         # a later mypyc may need a later librt than the one that the node requires
-        return ["mypy>=2.4,<2.5", "setuptools>=77", *libraries]
+        return ["mypy>=2.5,<2.6", "setuptools>=77", *libraries]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Compile, and add the results to the wheel.  `version` is "standard" or "editable"."""

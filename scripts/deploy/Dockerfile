@@ -1,5 +1,5 @@
 # Build from the repository root: docker build -f scripts/deploy/Dockerfile -t localhost/kvnode .
-FROM python:3.11-bookworm AS build
+FROM python:3.14-trixie AS build
 # Set to 0 for a pure Python build, which builds faster but runs slower.
 ARG KVNODE_COMPILE=1
 WORKDIR /source
@@ -11,7 +11,7 @@ RUN sed -n '/^[a-z]/s/ \\$//p' requirements.lock > constraints.txt \
     && python -m venv /opt/kvnode \
     && /opt/kvnode/bin/pip install --quiet --no-cache-dir --constraint constraints.txt .
 
-FROM python:3.11-slim-bookworm
+FROM python:3.14-slim-trixie
 # A new volume inherits the owner and mode of its mount point.
 RUN useradd --uid 10001 --user-group --home-dir /var/lib/kvnode --shell /usr/sbin/nologin kvnode \
     && install -d -o kvnode -g kvnode -m 700 /var/lib/kvnode /etc/kvnode/certs

@@ -113,7 +113,7 @@ def test_a_later_python_is_used_if_there_is_no_other(clone):
     ("statement", "cause"),
     [
         (FREE_THREADED, "is a free-threaded build"),
-        ("sys.version_info = (3, 10, 0)", "is Python 3.10"),
+        ("sys.version_info = (3, 13, 0)", "is Python 3.13"),
         ("sys.modules['ensurepip'] = None", "cannot create environments"),
     ],
 )
