@@ -142,7 +142,7 @@ def is_valid_json(raw: bytes) -> bool:
     """
     try:
         _check_text(raw)
-    except (UnicodeDecodeError, InvalidRequest):
+    except UnicodeDecodeError, InvalidRequest:
         return False
     return True
 

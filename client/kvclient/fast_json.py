@@ -28,7 +28,7 @@ def encode(value: object) -> bytes:
         return b""
     try:
         return _encode(value)
-    except (ValueError, OverflowError, RecursionError):  # a lone surrogate, or an integer with too many digits
+    except ValueError, OverflowError, RecursionError:  # a lone surrogate, or an integer with too many digits
         return b""
 
 
@@ -39,7 +39,7 @@ def decode(raw: bytes) -> Any:
     """
     try:
         return _decode(raw)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return DECLINED
 
 

@@ -168,7 +168,7 @@ class LazyStore(StoreHandle, GuessedMethods):
         return AsyncKeepAlive(lambda: _LazyBlock(self._real, lambda store: store.keep_alive(*arguments, **options)))
 
     @wraps(Store.watch)
-    def watch(self, /, *arguments: Any, **options: Any) -> AsyncGenerator[Any, None]:
+    def watch(self, /, *arguments: Any, **options: Any) -> AsyncGenerator[Any]:
         """Return a watch that connects when it is first iterated."""
         return _LazyWatch(lambda: self._real(options), lambda store: store.watch(*arguments, **options))
 

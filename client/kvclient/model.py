@@ -116,7 +116,7 @@ class Model:
         """
         try:
             known = self._encoder.encode(self._parse(stored))
-        except (TypeError, ValueError, RecursionError, msgspec.MsgspecError):
+        except TypeError, ValueError, RecursionError, msgspec.MsgspecError:
             return made  # the caller cannot have derived its value from one that the model rejects
         if known == stored:
             return made
@@ -140,7 +140,7 @@ class Model:
         """Return whether the model accepts the JSON object `raw` without dropping any of its fields."""
         try:
             kept = msgspec.json.decode(self._encoder.encode(self._parse(raw)))
-        except (TypeError, ValueError, RecursionError, msgspec.MsgspecError):
+        except TypeError, ValueError, RecursionError, msgspec.MsgspecError:
             return False
         return isinstance(kept, dict) and kept.keys() >= msgspec.json.decode(raw).keys()
 

@@ -40,7 +40,7 @@ def is_equal(written: Any, read: Any) -> bool:
     """Return whether the values are equal. Return False if `==` gives no single answer, as with NumPy arrays."""
     try:
         return bool(written == read)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

@@ -124,7 +124,7 @@ def _agree(stored: Any, known: Any) -> bool:
     if isinstance(stored, dict) and isinstance(known, dict):
         return all(_agree(value, known[name]) for name, value in stored.items() if name in known)
     if isinstance(stored, list) and isinstance(known, list):
-        return len(stored) == len(known) and all(map(_agree, stored, known))
+        return len(stored) == len(known) and all(map(_agree, stored, known, strict=True))
     return bool(stored == known)
 
 

@@ -595,7 +595,7 @@ class Store(StoreHandle[V], GuessedMethods):
 
     def watch(
         self, key: str, *, timeout: Seconds | None = None, wait_for_cluster: bool = False
-    ) -> Generator[Item[V] | None, None, None]:
+    ) -> Generator[Item[V] | None]:
         """Iterate over the states of `key`: first its current item, and then the latest item after each change.
 
         A watch is no event log. It may skip intermediate states, but it delivers the latest one and never goes back in

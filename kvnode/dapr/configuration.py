@@ -43,7 +43,7 @@ class Setting(NamedTuple):
 
 Send = Callable[[str, Mapping[str, Setting]], Awaitable[None]]
 """A callback that sends one message to a subscriber, given the subscription's id and the changed items by key."""
-Feed = AsyncGenerator[dict[str, Setting], None]
+Feed = AsyncGenerator[dict[str, Setting]]
 """An async generator of the changes to one watched key or store. Each result maps the changed keys to their items.
 
 The first result is an empty dictionary, which signals that the generator has read the current state.

@@ -299,7 +299,7 @@ def cores() -> int:
     count = min(count, configuration.NODES_MAX)
     try:
         quota, period = map(int, CPU_QUOTA.read_text().split())
-    except (OSError, ValueError):  # no such file, or "max": there is no quota
+    except OSError, ValueError:  # no such file, or "max": there is no quota
         return count
     return max(1, min(count, quota // period))
 

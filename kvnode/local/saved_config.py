@@ -73,7 +73,7 @@ def load(path: Path) -> Config:
             tables = parse_toml(read_text(path))
             if "security" not in tables:  # later releases always save this table
                 return _placement(tables, path.parent)
-        except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        except OSError, ValueError, LookupError, TypeError, AttributeError:
             raise error from None
         raise
 

@@ -23,7 +23,7 @@ def boot_id() -> str:
     """Return an id that changes at every boot, or "" if the system provides none."""
     try:
         return _sysctl("kern.bootsessionuuid") if sys.platform == "darwin" else _BOOT_ID.read_text("ascii").strip()
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
 
 

@@ -263,7 +263,7 @@ def echoes() -> Iterator[dict[str, Server]]:
                     raise TimeoutError(f"the echo server on port {port} did not start within {START_TIMEOUT_S:g} s")
                 time.sleep(0.05)
         processes = map(psutil.Process, (process.pid for process in started))
-        yield dict(zip(ports, map(Server, ports.values(), processes), strict=True))
+        yield dict(zip(ports, map(Server, ports.values(), processes, strict=True), strict=True))
     finally:
         for process in started:
             process.kill()

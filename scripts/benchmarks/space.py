@@ -216,7 +216,7 @@ async def _fill_and_empty(cluster: _Cluster, number: int, ttl_s: int, value_byte
         try:
             await kv.put(key, os.urandom(value_bytes), ttl=began_s + ttl_s - time.monotonic(), timeout=5)
             written.append(key)
-        except (kvclient.Overloaded, kvclient.OutcomeUnknown):
+        except kvclient.Overloaded, kvclient.OutcomeUnknown:
             is_full = is_full or sum(status["disk"]["is_full"] for status in await cluster.statuses()) > 1
 
     watcher = asyncio.create_task(watch_free_space())

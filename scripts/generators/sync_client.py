@@ -38,7 +38,7 @@ TO_BLOCKING = {
     r"\basynchronous iterator": "iterator",
     r"\bthis task\b": "this thread",
     r"\bAsyncIterator\b": "Iterator",
-    r"\bAsyncGenerator\[(.*), None\]": r"Generator[\1, None, None]",
+    r"\bAsyncGenerator\[": "Generator[",
     r"`aclose`": "`close`",
     r"\bAbstractAsyncContextManager\b": "AbstractContextManager",
     r"\bAwaitable\[(\w+)\](?: \| \1\b)?": r"\1",

@@ -89,7 +89,7 @@ DEPENDS_ON_TIMING = re.compile(
 def signature_entries(name, function):
     try:
         parameters = [one for one in inspect.signature(function).parameters.values() if one.name != "self"]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     named = [one for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
     yield f"python {name} requires ({', '.join(one.name for one in named if one.default is one.empty)})"

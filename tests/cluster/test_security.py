@@ -148,7 +148,7 @@ def test_a_peer_without_a_valid_node_certificate_is_rejected(guarded: RealCluste
     raw = Raw(guarded.addresses[1], context)
     try:
         raw.send(node_hello(guarded), m.Goodbye("identity", "you are a copy"))
-    except (ssl.SSLError, ConnectionError):  # the handshake was rejected
+    except ssl.SSLError, ConnectionError:  # the handshake was rejected
         pass
     else:
         assert [message.code for message in raw.receive()] in ([], [codes.DENIED])

@@ -169,7 +169,7 @@ def test_each_call_needs_the_replicas_of_the_contract(store_w, setting, alive, s
 
         try:
             await use(call, item, VALUES[kind])
-        except (kvclient.QuorumUnreachable, kvclient.DeadlineExceeded):
+        except kvclient.QuorumUnreachable, kvclient.DeadlineExceeded:
             return "fails"
         return "works"
 

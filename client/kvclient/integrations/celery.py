@@ -311,7 +311,7 @@ class KvnodeBackend(KeyValueStoreBackend):
 
     def _states(
         self, pending: dict[str, str], deadline_s: float, interval_s: float, on_interval: Callable[[], object] | None
-    ) -> Generator[tuple[str, Meta], None, None]:
+    ) -> Generator[tuple[str, Meta]]:
         """Yield (key, task state) whenever the state of a task in `pending` is first seen or changes.
 
         `pending` maps result keys to task ids. The caller removes the tasks that it no longer waits for, and the

@@ -24,7 +24,7 @@ def new_loop() -> asyncio.AbstractEventLoop:
     loop: asyncio.AbstractEventLoop
     try:
         import uvloop  # faster, but optional
-    except (ImportError, RuntimeError):  # it registers an exit hook, which fails once the main thread has returned
+    except ImportError, RuntimeError:  # it registers an exit hook, which fails once the main thread has returned
         loop = asyncio.new_event_loop()
     else:
         loop = uvloop.new_event_loop()

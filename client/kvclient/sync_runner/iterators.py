@@ -27,7 +27,7 @@ class _Source(NamedTuple):
     """The blocking store. An unreferenced client would close itself."""
 
 
-class Watch(Generator[T, None, None]):
+class Watch(Generator[T]):
     """A watch with the methods of a generator. Unlike a generator, it continues after an exception."""
 
     def __init__(self, source: _Source) -> None:

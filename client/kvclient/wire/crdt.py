@@ -163,7 +163,7 @@ def parse_operand(tag: int, content: bytes) -> Any:
         if content[0] != TAG_JSON:
             raise ValueError("the operand is bytes, not JSON")
         return _amount(content[1:]) if tag == TAG_COUNTER else tuple(sorted(set(_elements(content[1:]))))
-    except (ValueError, msgspec.DecodeError):  # older versions of msgspec raise no ValueError
+    except ValueError, msgspec.DecodeError:  # older versions of msgspec raise no ValueError
         given = content[1:81].decode(errors="replace")
         expected = (
             f"an integer of at most {AMOUNT_MAX.bit_length()} bits" if tag == TAG_COUNTER else "a list of strings"

@@ -240,7 +240,7 @@ def parse_etag(etag: str) -> Version | None:
     """Return the version that `etag` encodes, or None if `etag` is malformed. A malformed ETag matches no version."""
     try:
         raw = a2b_base64(etag.encode("ascii").translate(_FROM_URL) + b"==")
-    except (ValueError, UnicodeEncodeError):
+    except ValueError, UnicodeEncodeError:
         return None
     version = Version(raw)
     if len(raw) != VERSION_BYTES or format_etag(version) != etag:

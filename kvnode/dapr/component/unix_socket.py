@@ -121,7 +121,7 @@ def _has_listener(path: Path) -> bool:
         probe.settimeout(PROBE_S)
         try:
             probe.connect(os.fspath(path))
-        except (ConnectionRefusedError, FileNotFoundError):
+        except ConnectionRefusedError, FileNotFoundError:
             return False
         except OSError:
             return True

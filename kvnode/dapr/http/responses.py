@@ -79,7 +79,7 @@ def entry_response(entry: Entry | None) -> HttpResponse:
 
 def bulk_get_response(keys: Sequence[str], entries: Sequence[Entry | StateError | None]) -> HttpResponse:
     """Return the response to a bulk get: a JSON array with one object per key, in request order."""
-    return raw_json_response(200, b"[" + b",".join(map(_bulk_item, keys, entries)) + b"]")
+    return raw_json_response(200, b"[" + b",".join(map(_bulk_item, keys, entries, strict=True)) + b"]")
 
 
 def error_response(error: StateError) -> HttpResponse:

@@ -59,7 +59,7 @@ Reply = tuple[int, m.Message | NoReply]
 """A tuple of a node's index and its reply message. If the node did not reply, a `NoReply` gives the reason."""
 Waiting = Generator[float | None, Reply, T]
 """A part of an RPC that may wait, and returns a `T`. Call it with `yield from`."""
-Steps = Generator[float | None, Reply, None]
+Steps = Generator[float | None, Reply]
 """The generator of an RPC, or a part of it that returns nothing."""
 
 NEXT_REPLY: Final = None

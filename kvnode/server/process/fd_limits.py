@@ -43,7 +43,7 @@ def raise_limit(needed: int) -> int:
     while soft < reachable:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (trying, hard))
-        except (ValueError, OSError):
+        except ValueError, OSError:
             reachable = trying - 1
         else:
             soft = trying

@@ -690,7 +690,7 @@ class Streaming:
                 return list(entries)
         return [key for key in entries if whole + holders[batch.fingerprints[key]] >= majority]
 
-    def _leftover_rows(self, partition: int) -> Generator[list[tuple[bytes, KeyState]], None, None]:
+    def _leftover_rows(self, partition: int) -> Generator[list[tuple[bytes, KeyState]]]:
         """Yield, in batches, the rows from earlier rings that this node must drop before it replicates `partition`."""
         prefix = partition_prefix(partition)
         after = prefix

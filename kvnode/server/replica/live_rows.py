@@ -42,7 +42,7 @@ class LiveRows:
         """Whether the range probably has many purged keys. Set it before reading."""
         self._live_rows = 0
 
-    def rows(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
+    def rows(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState]]:
         """Yield the rows of one partition with start <= key < end, skipping known runs of consecutive tombstones.
 
         Tombstones outside those runs are yielded. One tombstone is also yielded before each skip, so that the caller
@@ -89,7 +89,7 @@ class LiveRows:
             if run_rows > 1:
                 self._found.append((run_start, run_end))
 
-    def rows_reversed(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
+    def rows_reversed(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState]]:
         """Yield one partition's rows with start <= key < end in descending order. This mirrors `rows`."""
         gaps = self._registers.gaps.partitions.get(prefix_of(start), _NO_GAPS)
         at = gaps.start_below(end) or end

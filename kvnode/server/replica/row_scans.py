@@ -68,7 +68,7 @@ class RowScans:
         self.rowless: dict[bytes, set[bytes]] = {}
         """Maps each partition prefix to its new keys that are committed but do not have a row on the local disk yet."""
 
-    def stored(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
+    def stored(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState]]:
         """Yield the rows on disk with start <= key < end, with any separately stored changes (deltas) applied.
 
         A row may not be durable yet. In that case its key is in the cache, where the caller can find the durable state.
@@ -78,9 +78,7 @@ class RowScans:
             scan = self._loading_arrivals(scan)
         return self._deltas.apply_all(scan) if self._deltas.held else scan
 
-    def _loading_arrivals(
-        self, scan: Generator[tuple[bytes, KeyState], None, None]
-    ) -> Generator[tuple[bytes, KeyState], None, None]:
+    def _loading_arrivals(self, scan: Generator[tuple[bytes, KeyState]]) -> Generator[tuple[bytes, KeyState]]:
         try:
             for key, key_state in scan:
                 # The row may not be durable yet, and callers look for the durable state in the cache (R142).
@@ -149,7 +147,7 @@ class RowScans:
         """Return False only if `rows` would yield nothing."""
         return prefix_of(start) in self.rowless or self._engine.may_have_rows(start, end)
 
-    def rows(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
+    def rows(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState]]:
         """Yield the rows of one partition with start <= key < end, in key order or its reverse.
 
         The scan includes new keys that are committed but not on the local disk yet, so that a client sees the keys that
@@ -230,8 +228,8 @@ def _name_first(key: bytes) -> tuple[bytes, bytes]:
 
 
 def _with(
-    scan: Generator[tuple[bytes, KeyState], None, None], keys: list[bytes], reverse: bool
-) -> Generator[tuple[bytes, KeyState], None, None]:
+    scan: Generator[tuple[bytes, KeyState]], keys: list[bytes], reverse: bool
+) -> Generator[tuple[bytes, KeyState]]:
     """Merge the sorted `keys` into a row scan, with an empty state for each key that has no row."""
     last = b""
     empty = [(key, EMPTY_KEY_STATE) for key in keys]

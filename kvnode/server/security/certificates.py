@@ -270,7 +270,7 @@ def _signed_by(ca: x509.Certificate, path: Path) -> x509.Certificate | None:
     try:
         found = x509.load_pem_x509_certificate(read_bytes(path))
         found.verify_directly_issued_by(ca)
-    except (FileNotFoundError, InvalidSignature, TypeError, UnsupportedAlgorithm, ValueError):
+    except FileNotFoundError, InvalidSignature, TypeError, UnsupportedAlgorithm, ValueError:
         return None
     return found
 

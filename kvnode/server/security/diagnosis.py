@@ -45,7 +45,7 @@ def key_problem(key: Path) -> str:
             f"{key.name} is encrypted with a password, which kvnode cannot ask for; use a decrypted copy"
             f" (`openssl pkey -in {key.name} -out FILE`)"
         )
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return f"{key.name} has no private key in PEM format; restore it, or convert it with `openssl pkey`"
     return ""
 

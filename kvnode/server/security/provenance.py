@@ -51,7 +51,7 @@ def is_key_of(certificate: x509.Certificate, pem: bytes) -> bool:
     """Return whether `pem` is the unencrypted private key of `certificate`."""
     try:
         return serialization.load_pem_private_key(pem, None).public_key() == certificate.public_key()
-    except (TypeError, ValueError, UnsupportedAlgorithm):
+    except TypeError, ValueError, UnsupportedAlgorithm:
         return False
 
 
@@ -126,5 +126,5 @@ def _read(path: Path) -> bytes:
 def _parse(pem: bytes) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(pem)
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         return []

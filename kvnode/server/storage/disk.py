@@ -44,7 +44,7 @@ _BUILD_RETRY_S = 1.0
 _log = logging.getLogger("kvnode.storage")
 
 T = TypeVar("T")
-Scan = Generator[tuple[bytes, KeyState], None, None]
+Scan = Generator[tuple[bytes, KeyState]]
 
 
 def segment_bytes(limits: Limits) -> int:
@@ -89,7 +89,7 @@ class DiskEngine:
         self.put_meta = groups.put_meta
         self.remove_meta = groups.remove_meta
         self.may_have_rows = self._rows.may_have_rows
-        self._scans: WeakSet[Generator[Any, None, None] | Snapshot] = WeakSet()
+        self._scans: WeakSet[Generator[Any] | Snapshot] = WeakSet()
         self._closed = False
         self.keys_by_name = self._rows.keys_by_name
         self.cached_names_bytes = self._rows.cached_names_bytes
@@ -177,7 +177,7 @@ class DiskEngine:
         """
         return self._track(self._rows.scan(start, min(end, row_codec.META_PREFIX), reverse, row_codec.decode))
 
-    def scan_meta(self, prefix: str, after: str = "") -> Generator[tuple[str, bytes], None, None]:
+    def scan_meta(self, prefix: str, after: str = "") -> Generator[tuple[str, bytes]]:
         """Lazily yield the metadata names that start with `prefix` and their values, in byte order.
 
         Close the generator if you do not exhaust it.
@@ -256,8 +256,8 @@ class DiskEngine:
         else:
             self._loop.call_later(_BUILD_REST_S, self._build_index)
 
-    def _track(self, scan: Generator[T, None, None]) -> Generator[T, None, None]:
-        def delegate() -> Generator[T, None, None]:  # A compiled generator cannot have a weak reference.
+    def _track(self, scan: Generator[T]) -> Generator[T]:
+        def delegate() -> Generator[T]:  # A compiled generator cannot have a weak reference.
             yield from scan
 
         tracked = delegate()
@@ -289,7 +289,7 @@ class DiskEngine:
         self._fatal(failure)
 
 
-def _named(rows: Generator[tuple[bytes, bytes], None, None]) -> Generator[tuple[str, bytes], None, None]:
+def _named(rows: Generator[tuple[bytes, bytes]]) -> Generator[tuple[str, bytes]]:
     with contextlib.closing(rows):
         for key, value in rows:
             yield row_codec.meta_name(key), value

@@ -67,10 +67,10 @@ class RowReader(Protocol):
     def load_meta(self, name: str) -> bytes | None:
         """Return the metadata value `name`, or None."""
 
-    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
+    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState]]:
         """Yield the rows with start <= key < end, in key order."""
 
-    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
+    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes]]:
         """Yield the metadata names that start with `prefix` and their values, in byte order."""
 
 
@@ -122,13 +122,13 @@ class Engine(Protocol):
     def remove_meta(self, name: str, *, sync: bool, callback: Callable[[], None] | None) -> None:
         """Queue the removal of the metadata value `name`, if it exists, for the next group commit."""
 
-    def scan_meta(self, prefix: str, after: str = "") -> Generator[tuple[str, bytes], None, None]:
+    def scan_meta(self, prefix: str, after: str = "") -> Generator[tuple[str, bytes]]:
         """Lazily yield the metadata names that start with `prefix` and follow `after`, and their values, in order.
 
         Close the generator if you do not exhaust it. Keep no scan open for long, because it keeps disk space in use.
         """
 
-    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState]]:
         """Lazily yield the rows with start <= key < end, in key order or its reverse, from one snapshot.
 
         Close the generator if you do not exhaust it. Raises DamagedRow if a row is corrupt.

@@ -233,7 +233,7 @@ class LoggedRows:
 
     def scan(
         self, start: bytes, end: bytes, reverse: bool, convert: Callable[[bytes, bytes], T]
-    ) -> Generator[tuple[bytes, T], None, None]:
+    ) -> Generator[tuple[bytes, T]]:
         """Yield each key with start <= key < end and `convert(key, row)`, in key order or its reverse.
 
         The rows are as they were when the first one was requested.

@@ -136,7 +136,7 @@ class MemoryEngine:
         row = self.disk.rows.get(key)
         return None if row is None else row_codec.decode_meta(key, row)
 
-    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState]]:
         """Yield the rows with start <= key < end, in key order or its reverse, from a snapshot taken at the call."""
         rows = self._snapshot(start, min(end, row_codec.META_PREFIX))
         return ((key, row_codec.decode(key, row)) for key, row in (reversed(rows) if reverse else rows))
@@ -161,7 +161,7 @@ class MemoryEngine:
         """Return whether there is a row with start <= key < end."""
         return bisect_left(self.disk.keys, start) < bisect_left(self.disk.keys, end)
 
-    def scan_meta(self, prefix: str, after: str = "") -> Generator[tuple[str, bytes], None, None]:
+    def scan_meta(self, prefix: str, after: str = "") -> Generator[tuple[str, bytes]]:
         """Yield metadata names and their values as `Engine.scan_meta` does, from a snapshot taken at the call."""
         found = self._snapshot(*row_codec.meta_range(prefix, after))
         return ((row_codec.meta_name(key), row_codec.decode_meta(key, row)) for key, row in found)

@@ -31,9 +31,7 @@ class OfflineRows:
         """Return a second reader of the same rows, whose scans do not add to this reader's `damage` counters."""
         return OfflineRows(self._database, self._logged, Damage())
 
-    def scan(
-        self, start: bytes = b"", end: bytes = row_codec.META_PREFIX
-    ) -> Generator[tuple[bytes, KeyState], None, None]:
+    def scan(self, start: bytes = b"", end: bytes = row_codec.META_PREFIX) -> Generator[tuple[bytes, KeyState]]:
         """Yield the intact rows with start <= key < end in strictly increasing key order.
 
         Changes that are stored separately from their rows (deltas) are applied (R95).
@@ -52,7 +50,7 @@ class OfflineRows:
             found, value = next(values, ("", None))
         return value if found == name else None
 
-    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
+    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes]]:
         """Yield the intact metadata values whose names start with `prefix`, with their names."""
         for key, row in self._latest(*row_codec.meta_range(prefix)):
             try:

@@ -88,7 +88,7 @@ def apply(key: bytes, base: KeyState, encoded: bytes) -> KeyState:
             return base
         held = _contents(base)
         accepted, committed, overlay = (head if at == _INLINE else head + held[at] for head, at in delta.bodies)
-    except (msgspec.DecodeError, ValueError, IndexError):
+    except msgspec.DecodeError, ValueError, IndexError:
         raise_damaged(key, "has a delta that this version cannot read")
     promised, accepted_ballot, committed_ballot = map(Ballot, delta.ballots)
     return KeyState(

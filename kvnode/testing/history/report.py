@@ -264,4 +264,4 @@ def _columns(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     """Align the cells of a table, of which all but the first and the last are numbers."""
     first, *widths, _ = (max(map(len, column)) for column in zip(*rows, strict=True))
     for name, *numbers, last in rows:
-        yield "  ".join([name.ljust(first), *map(str.rjust, numbers, widths), last]).rstrip()
+        yield "  ".join([name.ljust(first), *map(str.rjust, numbers, widths, strict=True), last]).rstrip()

@@ -363,7 +363,7 @@ def _is_valid(store: Store, method: str, run: partial[Any]) -> bool:
             store._defaults.encode(given["value"])
         if (operation_id := run.keywords.get("operation_id")) is not None:
             parse_operation_id(operation_id)
-    except (KvError, TypeError):
+    except KvError, TypeError:
         return False
     return True
 

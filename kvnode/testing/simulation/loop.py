@@ -189,7 +189,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     # -- tasks and futures
 
-    def create_task(  # type: ignore[override]
+    def create_task(
         self, coro: Coroutine[Any, Any, T], *, context: Context | None = None, **options: Any
     ) -> SimTask[T]:
         process = self.current if context is None else context[CURRENT_PROCESS]
@@ -255,7 +255,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._is_over = True
 
     @contextmanager
-    def _running(self) -> Generator[None, None, None]:
+    def _running(self) -> Generator[None]:
         """Make this the thread's running loop, and disable automatic garbage collection (see
         `_run_periodic_checks`).
         """

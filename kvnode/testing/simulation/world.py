@@ -451,7 +451,7 @@ class SimWorld:
             return self.loop.run(self._process, coroutine)
 
     @contextmanager
-    def _patch_client_runtime(self) -> Generator[None, None, None]:
+    def _patch_client_runtime(self) -> Generator[None]:
         """Patch `kvclient` to use virtual time and the current simulated process's seeded random generator.
 
         Other threads, such as that of a `kvclient.sync` client, keep real time and real randomness.
@@ -487,7 +487,7 @@ class SimWorld:
             yield
 
     @contextmanager
-    def _capture_logs(self) -> Generator[None, None, None]:
+    def _capture_logs(self) -> Generator[None]:
         """Redirect the "kvnode" logger to `on_event` and suppress its other output."""
         log = logging.getLogger("kvnode")
         handler = _LogForwarder(self)

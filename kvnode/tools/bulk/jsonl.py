@@ -369,7 +369,7 @@ def _is_inline_json(raw: bytes) -> bool:
     """Return whether `raw` is certainly valid JSON that can be copied into one line. Some valid JSON gives False."""
     try:
         value = _decode_json(raw)
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         return False
     if raw[0] <= _SPACE or raw[-1] <= _SPACE:
         return False

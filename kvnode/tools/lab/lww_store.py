@@ -19,7 +19,7 @@ class Replica:
         self._ahead_s = ahead_s
         self._writes: dict[str, Write] = {}
 
-    def put(self, key: str, value: str, others: Iterable["Replica"]) -> Write:
+    def put(self, key: str, value: str, others: Iterable[Replica]) -> Write:
         """Timestamp a value with this machine's clock, send it to every replica, and return the write."""
         write = Write(time.time() + self._ahead_s, value)
         for replica in (self, *others):

@@ -53,7 +53,7 @@ def enter_namespace() -> None:
     """
     try:
         subprocess.run([*_ENTER, "true"], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return
     sys.stdout.flush()
     os.execvpe(_ENTER[0], [*_ENTER, sys.executable, *sys.argv], {**os.environ, _INSIDE: "1"})

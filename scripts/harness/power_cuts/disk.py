@@ -130,7 +130,7 @@ class SimDatabase:
         """Return a row."""
         return self.rows.get(key)
 
-    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[Item, None, None]:
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[Item]:
         """Yield a snapshot of a range of rows."""
         yield from sorted((item for item in self.rows.items() if start <= item[0] < end), reverse=reverse)
 

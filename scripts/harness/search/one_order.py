@@ -37,7 +37,7 @@ def as_one_order(operations: Sequence[Operation], arrivals: list[Arrival], repli
     nodes = {request.target for requests in writes for request in requests}
     if len(nodes) != 1 or not all(writes) or (node := nodes.pop()) not in replicas:
         return []  # a put was hedged or forwarded, or two had different coordinators
-    stored_ns = min(map(_stored_ns, puts, writes))
+    stored_ns = min(map(_stored_ns, puts, writes, strict=True))
     if any(each.kind in _PROPOSALS and each.target == node and each.at_ns >= stored_ns for each in arrivals):
         return []  # another node's strong write was still on its way
 

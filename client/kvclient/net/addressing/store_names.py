@@ -30,7 +30,7 @@ def closest(name: str, declared: Iterable[str]) -> str | None:
     """
     try:
         import difflib  # it is slow to import, and a client that uses only declared stores never needs it
-    except (ImportError, OSError):  # the process may be exiting, or have no file descriptor left
+    except ImportError, OSError:  # the process may be exiting, or have no file descriptor left
         return None
 
     pattern = re.sub(r"\d+", "0", name)

@@ -148,7 +148,7 @@ class DirectConnection(asyncio.Protocol):
                     break
         except BlockingIOError:
             pass
-        except (OSError, frames.FrameError):
+        except OSError, frames.FrameError:
             self._raw.close()
         reply, self._reply = self._reply, None
         return LOST if reply is None and self._raw.is_broken else reply

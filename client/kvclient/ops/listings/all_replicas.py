@@ -86,7 +86,7 @@ class AllReplicas:
         while any(name not in pool.links for name in pool.table.names) and pool.loop.time() < until_s:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
 
-    async def ranges(self, prefix: str) -> AsyncGenerator[tuple[str | None, Listings], None]:
+    async def ranges(self, prefix: str) -> AsyncGenerator[tuple[str | None, Listings]]:
         """Yield each range of keys under `prefix` as its last key and its listings. The final range ends in None."""
         shares = holdings(self._pool, self._store, prefix)
         self._listed = {node: set(partitions) for node, partitions in shares.items()}
@@ -97,7 +97,7 @@ class AllReplicas:
                 yield last, {node: dict(rows) for node, rows in zip(shares, by_node, strict=True)}
         yield None, {node: {} for node in shares}
 
-    async def _list(self, prefix: str, node: str, partitions: list[int]) -> AsyncGenerator[list[Row], None]:
+    async def _list(self, prefix: str, node: str, partitions: list[int]) -> AsyncGenerator[list[Row]]:
         reader = ScanReader(self._pool, self._store, prefix, SCAN_VALUES, None, self._timeout_s)
         reader.node = node
         reader.partitions = partitions

@@ -161,7 +161,7 @@ def holdings(pool: ConnectionPool, store: str, prefix: str) -> dict[str, list[in
 
 async def _listed_by(
     pool: ConnectionPool, node: str, store: str, prefix: str, timeout_s: float, partitions: list[int]
-) -> AsyncGenerator[list[Row], None]:
+) -> AsyncGenerator[list[Row]]:
     try:
         async with aclosing(scans.marked_headers(pool, store, prefix, timeout_s, node, partitions)) as listing:
             async for rows in listing:
@@ -170,7 +170,7 @@ async def _listed_by(
         _log.warning("delete_prefix may leave keys of store %r that only %s has: %s", store, node, error)
 
 
-async def aligned(listings: Sequence[AsyncIterator[list[Row]]]) -> AsyncGenerator[list[list[Row]], None]:
+async def aligned(listings: Sequence[AsyncIterator[list[Row]]]) -> AsyncGenerator[list[list[Row]]]:
     """Advance through sorted `listings` together. Each step yields every listing's rows for the same range of keys."""
     buffers: list[list[Row]] = [[] for _ in listings]
 

@@ -64,7 +64,7 @@ async def entries(
     reverse: bool = False,
     limit: int | None = None,
     page_keys: int = PAGE_KEYS_MIN,
-) -> AsyncGenerator[Entry, None]:
+) -> AsyncGenerator[Entry]:
     """Yield at most `limit` keys and folders of `listing`. The first page has `page_keys` keys.
 
     A folder that contains `after` is left out, so the last entry of one call can be the `after` of the next.

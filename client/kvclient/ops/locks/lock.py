@@ -38,7 +38,7 @@ def is_lock(item: Item) -> bool:
         return False
     try:
         msgspec.json.decode(item.raw, type=_Record)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return False
     return True
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import wraps
@@ -40,15 +39,6 @@ def hints_at_options(lock: Method) -> Method:
         return lock(*arguments, **options)
 
     return cast(Method, checked)
-
-
-def _marked_async(method: Method) -> Method:
-    """Let mocks and asgiref treat a `def` that returns a coroutine like an `async def`."""
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(method)
-    else:  # Python 3.11 has only this mark, which asgiref uses too
-        vars(method)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-    return method
 
 
 class _Hold(NamedTuple):
@@ -109,7 +99,7 @@ class Lock(AsyncDecorator):
         self._hold = hold
         self._holds = Holds(key)
 
-    @_marked_async
+    @inspect.markcoroutinefunction  # mocks and asgiref then treat it like an `async def`
     def acquire(self) -> Coroutine[Any, Any, Lease]:
         """Wait for the lock for as long as `wait` allows, and renew it in the background until `release`. Await this.
 

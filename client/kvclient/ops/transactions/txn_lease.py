@@ -68,7 +68,7 @@ class LeaseCondition:
         chain = IdChain(self._context, self._name, parse_operation_id(operation_id), 0, deadline_s)
         try:
             return await self._commit(parts, deadline_s, name=operation_id, chain=chain)
-        except (EtagMismatch, DeadlineExceeded):
+        except EtagMismatch, DeadlineExceeded:
             # The error speaks only for one id. An earlier call may have committed under a later one, before the loss,
             # and its own writes then fail the conditions.
             if (applied := await chain.cancel()) is None:

@@ -17,7 +17,7 @@ from kvclient.tasks import let_others_run
 T = TypeVar("T")
 
 
-class AsyncWatch(AsyncGenerator[T, None]):
+class AsyncWatch(AsyncGenerator[T]):
     """Yields the results of the callback `step`, which keeps the watch's progress, until the watch is closed."""
 
     def __init__(self, step: Callable[[], Awaitable[T]]) -> None:

@@ -249,7 +249,7 @@ class Responder:
         tree_nodes: frozenset[int],
         store: str,
         bounds: tuple[bytes, bytes],
-    ) -> Generator[float | list[tuple[bytes, int, KeyState]], None, None]:
+    ) -> Generator[float | list[tuple[bytes, int, KeyState]]]:
         """Yield the keys under the given Merkle tree nodes, as lists of (key, position, state).
 
         The tree is the one for `partition` and the replication factor `copies`. Only keys with

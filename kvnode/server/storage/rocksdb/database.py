@@ -79,7 +79,7 @@ class RocksDatabase:
         except Exception as error:
             self._raise(error, f"the row of {row_codec.describe(key)} cannot be read")
 
-    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[Item, None, None]:
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[Item]:
         """Yield the rows with start <= key < end, from a snapshot."""
         yield from self._rows_backwards(start, end) if reverse else self._rows_from(self._cursor(end), end, start)
 
@@ -129,7 +129,7 @@ class RocksDatabase:
             del cursor
         return keys
 
-    def freeze(self, end: bytes) -> Callable[[bytes], Generator[Item, None, None]]:
+    def freeze(self, end: bytes) -> Callable[[bytes], Generator[Item]]:
         """Snapshot the rows with keys below `end`, and return a function that yields them from a given key on."""
         return partial(self._rows_from, self._cursor(end), end)
 
@@ -138,7 +138,7 @@ class RocksDatabase:
         self._scanning.set_iterate_upper_bound(end)  # Each iterator has its own copy of the options.
         return self.rdict.iter(self._scanning)
 
-    def _rows_from(self, cursor: RdictIter, end: bytes, start: bytes) -> Generator[Item, None, None]:
+    def _rows_from(self, cursor: RdictIter, end: bytes, start: bytes) -> Generator[Item]:
         try:
             cursor.seek(start)
             while cursor.valid():
@@ -151,7 +151,7 @@ class RocksDatabase:
         finally:
             del cursor
 
-    def _rows_backwards(self, start: bytes, end: bytes) -> Generator[Item, None, None]:
+    def _rows_backwards(self, start: bytes, end: bytes) -> Generator[Item]:
         cursor = self._cursor(end)
         reached = end
         try:

@@ -112,7 +112,7 @@ class SqliteDatabase:
         self._raise_if_replaced()
         return None if self._filter.excludes(key) else self._reader.get(key)
 
-    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[Item, None, None]:
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[Item]:
         """Yield the rows with start <= key < end, from a snapshot."""
         buffers, reader = self._snapshot()
         try:

@@ -168,6 +168,6 @@ class WorkerLog(Log):
     def _write(self, record: Record) -> bool:
         try:
             return self.journal.append(record)
-        except (OSError, ValueError):  # the program's call must not fail for this
+        except OSError, ValueError:  # the program's call must not fail for this
             recording.leave_note(self.journal.directory, ())  # an empty file fits on a full disk
             return False

@@ -168,7 +168,7 @@ class Follower:
                         return drafts.enter_context(self._file.drafting(scope, is_whole=is_whole))
 
                     draft = await self._source.read(kv, taken, begin)
-            except (NoSnapshot, CannotWrite):
+            except NoSnapshot, CannotWrite:
                 await self._note_cost(kv, sum(pauses_s), round_trip_s, opened_s)
                 raise
             read_s = await self._note_cost(kv, sum(pauses_s), round_trip_s, opened_s)

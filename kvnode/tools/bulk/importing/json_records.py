@@ -121,7 +121,7 @@ class RecordParser:
             return raw
         try:
             fields = msgspec.json.decode(raw, type=dict[str, msgspec.Raw])
-        except (ValueError, RecursionError, msgspec.DecodeError):  # the general parser reports the error
+        except ValueError, RecursionError, msgspec.DecodeError:  # the general parser reports the error
             return raw
         names = list(fields)
         used = {names[_index(names, name)] for name in (*self._keys, *self._values)}

@@ -92,7 +92,7 @@ class RedisServer:
                 raise
             except redis.ConnectionError:  # only one more attempt, so that a wrong address is reported at once
                 return self._send(commands)
-        except (TypeError, ValueError, AttributeError):  # the message may quote a part of the URL
+        except TypeError, ValueError, AttributeError:  # the message may quote a part of the URL
             raise ConfigError(f"redis-py does not accept the host or an option in the URL of {self.name}") from None
         except self._errors as error:
             advice = (

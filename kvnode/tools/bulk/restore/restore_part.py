@@ -486,5 +486,5 @@ def _is_lock(value: bytes | str | None) -> bool:
     """Return whether a value looks like a lock: a JSON object with a fencing token and a holder (R81)."""
     try:
         return isinstance(value, str) and msgspec.json.decode(str(value), type=_Lock) is not None
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False

@@ -82,7 +82,7 @@ def parse_usual(line: bytes) -> Entry | None:
         found = _decode_usual(line)
         expires_ms = max(1, (found.expires_at - _UNIX_EPOCH) // _MS) if found.expires_at else 0
         created_ms = (found.created_at - _UNIX_EPOCH) // _MS
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return None
     if bool(found.value) == (found.base64 is not None) or created_ms < 0:
         return None

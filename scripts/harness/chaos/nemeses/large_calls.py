@@ -87,7 +87,7 @@ class KeyGroup:
     async def _call(self, name: str) -> str:
         try:
             await asyncio.wait_for(self.calls()[name](), 2 * _TIMEOUT_S)  # a watch has no deadline
-        except (InternalError, InvalidRequest):
+        except InternalError, InvalidRequest:
             raise
         except (KvError, TimeoutError) as error:
             return f"{name}: {type(error).__name__}"
