@@ -636,7 +636,7 @@ class Store(StoreHandle[V], GuessedMethods):
 
     def watch_prefix(
         self, prefix: str = "", *, timeout: Seconds | None = None, wait_for_cluster: bool = False
-    ) -> Generator[KeyChange[V], None, None]:
+    ) -> Generator[KeyChange[V]]:
         """Iterate over the keys that start with `prefix`: first every existing key, and then each change.
 
         The iterator yields pairs of a key and its item. The item is None if the key was deleted or has expired. After
