@@ -160,7 +160,7 @@ class LimitedProtocol(HttpToolsProtocol):
         """Note that the client has finished sending. The transport then closes the connection."""
         self._has_received_eof = True
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """Parse received bytes, and reject the request if it is malformed or its headers are too large."""
         if self.transport.is_closing() or self._deferred_rejection is not None:
             return
@@ -173,7 +173,7 @@ class LimitedProtocol(HttpToolsProtocol):
         if self._is_in_head and self._head_bytes > self._limiter.bounds.header_bytes_max and not self._is_closing():
             self._reject(431, self._header_limit_message())
 
-    def _feed(self, data: bytes) -> None:
+    def _feed(self, data: bytes | memoryview) -> None:
         """Feed `data` to the parser.
 
         A request with an `Upgrade` header is parsed again without that header, because its body would otherwise be

@@ -21,7 +21,7 @@ from kvnode.dapr.admission import Admission
 from kvnode.dapr.http.responses import IS_STREAM
 from kvnode.dapr.settings import Bounds
 
-TESTED_VERSION = "0.58.0"
+TESTED_VERSION = "0.59.1"
 """The version of uvicorn in the lock file."""
 _ITERATIONS = 20
 """Iterations of the event loop that suffice to answer the requests of one trial."""
