@@ -1,4 +1,4 @@
-// Dapr's state API with the built-in fetch (Node.js 18 or later, or a browser): save, get, delete, compare-and-swap and
+// Dapr's state API with the built-in fetch (Node.js 26 or later, or a browser): save, get, delete, compare-and-swap and
 // create-if-absent. Start a cluster with `kvnode up`, then run `node state_with_fetch.mjs`.
 import assert from "node:assert/strict";
 

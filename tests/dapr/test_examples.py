@@ -90,11 +90,11 @@ def test_the_javascript_example_without_packages_runs(gateway: Gateway) -> None:
 
 
 def need_node() -> None:
-    """Skip the test unless Node.js 18 or later, the first version with `fetch`, is installed."""
+    """Skip the test unless Node.js 26 or later is installed."""
     need("node")
-    done = subprocess.run(["node", "-p", "typeof fetch"], capture_output=True, text=True, check=False)
-    if done.stdout.strip() != "function":
-        pytest.skip("the installed Node.js is older than 18")
+    done = subprocess.run(["node", "-p", "process.versions.node"], capture_output=True, text=True, check=True)
+    if int(done.stdout.partition(".")[0]) < 26:
+        pytest.skip("the installed Node.js is older than 26")
 
 
 @pytest.fixture(scope="module")  # the tests of a module fixture share a worker, so npm runs once
