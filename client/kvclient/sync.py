@@ -883,7 +883,7 @@ class Store(StoreHandle[V], GuessedMethods):
             InvalidRequest: `keys` is a single string, or an argument is invalid.
             KvError: A read failed, for example with `QuorumUnreachable`.
         """
-        listed = unique_keys(keys)  # a generator must run on the caller's thread
+        listed: list[object] = unique_keys(keys)  # a generator must run on the caller's thread
         thread, store, timeout = self._start(timeout)
         return thread.run(store.snapshot(listed, timeout=timeout), timeout)
 
@@ -1123,7 +1123,8 @@ class Transaction(Generic[V]):
             InvalidRequest: An argument is invalid, or the transaction has ended.
             KvError: One of the reads failed. Let the error propagate out of the transaction function.
         """
-        return self._thread.run(self._async.get_many(unique_keys(keys), check=check))
+        listed: list[object] = unique_keys(keys)  # `Any` would match both overloads
+        return self._thread.run(self._async.get_many(listed, check=check))
 
     def put(self, key: str, value: V, *, ttl: PutTtl | None = None) -> None:
         """Buffer a write of `value` to `key`, to be applied at commit.

@@ -62,9 +62,10 @@ async def try_lock(store: StateStore, resource: str, owner: str, expiry_s: int) 
         return None
     except KvError as error:
         raise _failed(Call.LOCK, store, resource, error) from error
-    token: int = 0
+    token = 0
     try:
-        token = (await cluster.add(TOKENS, 1, ttl="never", timeout=store.left_s())).value
+        issued: Item[int] = await cluster.add(TOKENS, 1, ttl="never", timeout=store.left_s())
+        token = issued.value
         # This fails if the claim has expired meanwhile, so a token is never used after a greater one.
         await cluster.put(
             key,

@@ -277,7 +277,7 @@ class TransactionCalls(KeyCalls[V]):
             InvalidRequest: `keys` is a single string, or an argument is invalid.
             KvError: A read failed, for example with `QuorumUnreachable`.
         """
-        listed = unique_keys(keys)
+        listed: list[object] = unique_keys(keys)  # `Any` would match both overloads of `get_many`
         return await self.atomically(lambda transaction: transaction.get_many(listed), timeout=timeout)
 
     def _txn_retry_loop(self, timeout: Seconds | None, lease: Lease | None) -> TxnRetryLoop:

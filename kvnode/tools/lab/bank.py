@@ -38,7 +38,8 @@ async def transaction(kv: kvclient.Kv, name: str) -> None:
     """Debit Ada and credit Bob in one transaction."""
 
     async def move(tx: kvclient.Transaction) -> None:
-        accounts = {who: item.value if item else {} for who, item in (await tx.get_many(["ada", "bob"])).items()}
+        items = await tx.get_many(["ada", "bob"])
+        accounts: dict[str, dict[str, int]] = {who: item.value if item else {} for who, item in items.items()}
         tx.put("ada", with_entry(accounts["ada"], name, -AMOUNT))
         await _pause_halfway()
         tx.put("bob", with_entry(accounts["bob"], name, AMOUNT))

@@ -94,7 +94,7 @@ def with_aim(rng: random.Random, seed: int, theme: str, limits: dict[str, float]
     nodes = rng.choice((3, 3, 3, 4, 5))
     cluster = Cluster(
         nodes=nodes,
-        limits=limits | {"scan_pause_s": 2.0, "link_silence_s": 1.0, "max_offset_ms": 100},
+        limits={**limits, "scan_pause_s": 2.0, "link_silence_s": 1.0, "max_offset_ms": 100},
         delay_ms=rng.choice(((0.1, 1.0), (2.0, 5.0), (5.0, 15.0))),
         is_fifo=rng.random() < 0.5,
         gc_grace_s=2,
