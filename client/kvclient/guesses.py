@@ -58,8 +58,9 @@ class _Placeholder:
 class GuessedMethods(_Placeholder):
     """A base class of stores, whose error for a method of Redis's clients names the equivalent.
 
-    A `__getattr__` would be simpler, but it disables CPython 3.11's fast attribute access, and so slows every call
-    (decision 0006). Each guess is therefore a descriptor in `_Guesses`, a base class that introspection finds empty.
+    A `__getattr__` would be simpler, but it slows each lookup that the interpreter does not specialize, such as the
+    `getattr` in every call of the blocking client (decision 0006). Each guess is therefore a descriptor in `_Guesses`,
+    a base class that introspection finds empty.
     """
 
 

@@ -9,12 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from kvclient.item import V
 
-if TYPE_CHECKING:  # see `V`
-    import typing_extensions
-
-    Other = typing_extensions.TypeVar("Other", default=Any)
-else:
-    Other = TypeVar("Other")
+Other = TypeVar("Other", default=Any)
 
 
 class StoreHandle(Generic[V]):

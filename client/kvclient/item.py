@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from kvclient import content as contents
 from kvclient.base_errors import KvError
@@ -25,12 +25,7 @@ from kvclient.wire.values import (
     format_etag,
 )
 
-if TYPE_CHECKING:  # type checkers provide this module; at run time a default needs Python 3.13
-    import typing_extensions
-
-    V = typing_extensions.TypeVar("V", default=Any)
-else:
-    V = TypeVar("V")
+V = TypeVar("V", default=Any)
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MS: Final = timedelta(milliseconds=1)

@@ -467,6 +467,6 @@ PEERS: Mapping[str, Peer] = {
         "the newer of two replicas",
         floor,
         module="rocksdict",
-        get_module="it has wheels for Python 3.11 to 3.14",
+        get_module="it has wheels for Python 3.14",
     ),
 }

@@ -43,9 +43,6 @@ EXPECTED = {
         r"other systems have only one loopback address",
     ],
     "they need another version of Python": [
-        r"needs eager tasks",
-        r"needs inspect\.markcoroutinefunction",
-        r"these versions start no threads by then",
         r"needs RocksDB.*",
         r"needs lz4, which has no wheel for this Python",
     ],

@@ -58,7 +58,7 @@ _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
 )
 """The X.509 Key Usage extension of a CA certificate.
 
-Strict verification, which is the default from Python 3.13, requires this extension and the key identifiers.
+Strict verification, which is Python's default, requires this extension and the key identifiers.
 """
 
 Key = ec.EllipticCurvePrivateKey

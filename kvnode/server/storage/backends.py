@@ -87,7 +87,7 @@ def lacks_rocksdict(directory: Path | None) -> str:
     """Return why this Python cannot open the RocksDB data in `directory`."""
     return (
         f"the data directory {directory} uses RocksDB, but the package rocksdict is not installed for Python"
-        f" {platform.python_version()} (it has wheels for 3.11 to 3.14)"
+        f" {platform.python_version()} (it has wheels for 3.14)"
     )
 
 

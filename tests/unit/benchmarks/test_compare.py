@@ -22,7 +22,7 @@ def store(title: str, *put_per_s: float) -> dict[str, Any]:
 
 
 STORES = {"kvnode": store("kvnode", 3000.0, 4000.0, 2000.0), "etcd": store("A & <B>", 1500.0)}
-MACHINE = {"cpus": 2, "python": "3.13.1", "system": "Linux", "compiled": True, "sync_ms": 0.5}
+MACHINE = {"cpus": 2, "python": "3.14.1", "system": "Linux", "compiled": True, "sync_ms": 0.5}
 SETTINGS = {"concurrency": 64, "value_bytes": 100, "seconds": 4.0, "keys": 10_000, "rounds": 3}
 FIGURES = {"machine": MACHINE, "settings": SETTINGS, "stores": STORES}
 

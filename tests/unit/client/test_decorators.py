@@ -2,7 +2,6 @@
 
 import asyncio
 import inspect
-import sys
 import types
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial, wraps
@@ -174,7 +173,6 @@ def test_a_decorated_function_may_return_a_listing(blocking, hold):
         assert [item.key for item in hold(blocking)(function)()] == ["user/ada"]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs inspect.markcoroutinefunction")
 def test_a_blocking_wrapper_is_accepted_although_it_has_copied_the_mark_of_a_coroutine_function(blocking, hold):
     @inspect.markcoroutinefunction
     async def is_held(*_):

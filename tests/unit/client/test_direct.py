@@ -198,7 +198,7 @@ if mode == "asyncio":
 if mode == "preload":
     import kvclient.sync
     kv = kvclient.sync.connect(address)
-    warnings.filterwarnings("ignore", ".* is multi-threaded", DeprecationWarning)  # Python 3.12 warns of any thread
+    warnings.filterwarnings("ignore", ".* is multi-threaded", DeprecationWarning)  # Python warns of any thread
     if child := os.fork():
         sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 from gevent import monkey

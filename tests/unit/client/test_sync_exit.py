@@ -270,16 +270,12 @@ def test_a_client_keeps_working_after_the_program_has_run_its_exit_handlers(serv
 
 
 @pytest.mark.slow
-def test_an_exit_handler_can_start_a_client_if_python_still_starts_threads(served):
+def test_an_exit_handler_can_start_a_client(served):
     ended = run(f"import atexit, sys, threading; atexit.register(exec, {CONNECT!r}, globals())", served)
-    if (3, 12) <= sys.version_info < (3, 12, 3):
-        assert "NotConnected: cannot start the client's background thread" in ended.stderr
-    else:
-        assert ended.stderr == ""
+    assert ended.stderr == ""
 
 
 @pytest.mark.slow
-@pytest.mark.skipif((3, 12) <= sys.version_info < (3, 12, 3), reason="these versions start no threads by then")
 def test_a_thread_can_import_and_use_the_client_after_the_main_thread_has_returned(served):
     ended = run(AFTER_MAIN, served)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "1\n2\n3\n4\n", "")

@@ -159,7 +159,6 @@ def test_the_end_of_a_loop_releases_nothing_and_logs_nothing(served, run, lazy, 
     assert caplog.messages == []
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
 def test_a_loop_with_eager_tasks_closes_its_clients(served):
     async def main():
         asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)

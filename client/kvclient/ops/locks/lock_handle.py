@@ -110,7 +110,7 @@ class Lock(AsyncDecorator):
             LockNotAcquired: Another client held the lock for all of `wait`.
             KvError: As for `Store.lock`.
         """
-        # The claim is made here, because `gather`, and `wait_for` in Python 3.11, run the coroutine in another task.
+        # The claim is made here, because `gather` runs the coroutine in another task.
         return self._acquire(Claim(), is_block=False)
 
     async def release(self) -> None:

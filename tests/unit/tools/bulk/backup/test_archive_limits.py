@@ -5,7 +5,6 @@ from __future__ import annotations
 import gzip
 import io
 import json
-import sys
 from datetime import UTC, datetime
 
 import pytest
@@ -19,8 +18,8 @@ from kvnode.tools.bulk.backup import archive, archive_limits
 HEADER = gzip.compress(b'{"backup":1}\n')
 START = gzip.compress(b'{"store":"default","key":"k","value":"')
 MIB = 1 << 20
-# Since Python 3.12, `gzip` reads 128 KiB ahead. That lowers the measured ratio, so the line's limit is reached first.
-ENDLESS_LINE = "expands more than 400-fold" if sys.version_info < (3, 12) else "line 2 is longer than 65 MiB"
+# `gzip` reads 128 KiB ahead. That lowers the measured ratio, so the line's limit is reached first.
+ENDLESS_LINE = "line 2 is longer than 65 MiB"
 
 
 def backup_of(value: object) -> bytes:
