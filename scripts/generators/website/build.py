@@ -20,8 +20,8 @@ from tempfile import TemporaryDirectory
 ROOT = Path(__file__).resolve().parents[3]
 BUILD = ROOT / "build"
 SITE = BUILD / "site"
-MERMAID_VERSION = "11.17.2"
-MERMAID_SHA256 = "6ad2f42c3fc26bbf9e45cbb6d11898972573ea52b33a5f4ff51952899f950ffd"
+MERMAID_VERSION = "13.0.0"
+MERMAID_SHA256 = "b53f1c4cf2da9c6c17fc1f09c47e5468a53df95b946bf971de53fcd675e0400f"
 """The hash of the archive that `npm pack` downloads."""
 START_PAGE = '<!doctype html><meta http-equiv="refresh" content="0; url=docs/README.html"><title>kvnode</title>\n'
 
