@@ -16,7 +16,7 @@ from copy import copy
 from datetime import timedelta
 from functools import partial
 from math import inf
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from kvclient import runtime, tasks
 from kvclient.errors import KvError, NotConnected, client_closed
@@ -40,7 +40,7 @@ Its arguments are the client's `Outage` tracker, and the timeout in seconds of t
 """
 
 
-class FirstConnection(Generic[Client]):
+class FirstConnection[Client: _Client]:
     """Makes the first connection of one client on one event loop, and then holds the connected client.
 
     Concurrent callers share one connection attempt.
@@ -121,7 +121,7 @@ class FirstConnection(Generic[Client]):
             self._outage.end()  # nothing retries, so the next call must get an attempt
 
 
-async def wait_for_first_connection(connect: Callable[[], Awaitable[Client]]) -> Client:
+async def wait_for_first_connection[Client: _Client](connect: Callable[[], Awaitable[Client]]) -> Client:
     """Repeat `connect` for as long as no node can be reached, unless the client is closed."""
     is_reported = False
     while True:

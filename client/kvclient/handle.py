@@ -12,7 +12,7 @@ from kvclient.item import V
 Other = TypeVar("Other", default=Any)
 
 
-class StoreHandle(Generic[V]):
+class StoreHandle(Generic[V]):  # noqa: UP046  # a store must be invariant, but no method here would imply that
     """Any object that `kv.store(...)` returns."""
 
     @property

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, TypeVar
 
 from kvclient import content as contents
 from kvclient.base_errors import KvError
@@ -46,7 +46,7 @@ _EXPLAIN: Final = 4
 _STATE: Final = 5
 
 
-class Item(Generic[V]):
+class Item[V = Any]:
     """One value of a key with its version and timestamps, as returned by reads and writes.
 
     Items are immutable, and are equal if their keys and versions are equal. Only the client creates them. `value` is

@@ -112,7 +112,7 @@ class Hook:
             observer.instrument(store)
 
 
-def _members(members: WeakSet[T]) -> list[T]:
+def _members[T](members: WeakSet[T]) -> list[T]:
     while True:
         with suppress(RuntimeError):  # another thread has added one
             return list(members)

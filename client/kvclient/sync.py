@@ -20,7 +20,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from functools import cache, wraps
-from typing import Any, Concatenate, Generic, Literal, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import Any, Concatenate, Literal, NoReturn, TypeVar, Unpack, cast, overload
 from weakref import ref
 
 from kvclient import client as aio
@@ -57,7 +57,6 @@ from kvclient.sync_runner.shared import Shared
 from kvclient.sync_runner.thread import Thread
 from kvclient.transaction import Operations
 
-P = ParamSpec("P")
 T = TypeVar("T")
 Key = TypeVar("Key")
 
@@ -164,7 +163,7 @@ def connect(
     return Kv(shared, lambda kv: kv, connecting._store, connecting._options.timeout, is_lazy=lazy)
 
 
-def _blocking(
+def _blocking[**P, T](
     call: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, direct: bool = False
 ) -> Callable[Concatenate[Any, P], T]:
     """Return a blocking method that wraps the async method `call`, and has its signature and docstring.
@@ -192,7 +191,7 @@ def _blocking(
     return wait
 
 
-def _blocking_generic(
+def _blocking_generic[V, **P, T](
     call: Callable[Concatenate[AsyncStore[V], P], Coroutine[Any, Any, T]], *, direct: bool = False
 ) -> Callable[Concatenate[Store[V], P], T]:
     """Like `_blocking`, for a method that takes or returns the store's model. Pyright infers that only from `self`."""
@@ -1061,7 +1060,7 @@ class Lock(Decorator):
         blocks.end_block(self._holds.pop(threading.current_thread()), kind)
 
 
-class Transaction(Generic[V]):
+class Transaction[V = Any]:
     """The handle through which the function passed to `Store.atomically` reads and writes keys.
 
     Writes are buffered, and committed after the function returns. This is the blocking form of `kvclient.Transaction`.

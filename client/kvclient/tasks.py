@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from contextvars import Context, ContextVar
 from functools import wraps
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 GRACE_S: Final = 1.0
@@ -26,18 +26,15 @@ _hidden: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet[asyncio.Task
 _carried: Final[list[ContextVar[Any]]] = []
 """The context variables of tracing, of recordings and of the simulator."""
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def start(work: Coroutine[Any, Any, T], group: asyncio.TaskGroup | None = None) -> asyncio.Task[T]:
+def start[T](work: Coroutine[Any, Any, T], group: asyncio.TaskGroup | None = None) -> asyncio.Task[T]:
     """Run `work` in a task that `asyncio.all_tasks` does not list."""
     task = (group or asyncio.get_running_loop()).create_task(work, name="kvclient")
     hide(task)
     return task
 
 
-def as_future(work: Awaitable[T]) -> asyncio.Future[T]:
+def as_future[T](work: Awaitable[T]) -> asyncio.Future[T]:
     """Return `work` if it is a future, and otherwise run it as `start` does."""
     future = asyncio.ensure_future(work)
     if future is not work and isinstance(future, asyncio.Task):
@@ -68,7 +65,7 @@ async def finish(until_ended: Callable[[], Awaitable[object]]) -> None:
         raise
 
 
-def context_manager(function: Callable[P, AsyncIterator[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
+def context_manager[**P, T](function: Callable[P, AsyncIterator[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
     """Like `asynccontextmanager`, except that only the end of the block ends the generator.
 
     `loop.shutdown_asyncgens` closes all generators at once. One that is also ended by an enclosing generator would
@@ -100,7 +97,7 @@ def is_simulated() -> bool:
     return hasattr(asyncio.get_running_loop(), "connects_by_name")
 
 
-def carried(variable: ContextVar[T]) -> ContextVar[T]:
+def carried[T](variable: ContextVar[T]) -> ContextVar[T]:
     """Let `bare_context` keep the value of `variable`, which must not refer to the program's objects. Return it."""
     _carried.append(variable)
     return variable

@@ -15,11 +15,8 @@ import sys
 import time
 import uuid
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import kvclient
-
-T = TypeVar("T")
 
 
 async def transfer(kv: kvclient.Kv, name: str, sender: str, to: str, cents: int) -> None:
@@ -39,7 +36,7 @@ async def transfer(kv: kvclient.Kv, name: str, sender: str, to: str, cents: int)
     await retry(lambda: kv.atomically(move))  # safe because of the idempotency key
 
 
-async def retry(call: Callable[[], Awaitable[T]]) -> T:
+async def retry[T](call: Callable[[], Awaitable[T]]) -> T:
     """Repeat an idempotent call while the cluster is unavailable or the outcome is unknown, for up to a minute."""
     until = time.monotonic() + 60
     while True:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kvclient import AccessDenied, EtagMismatch, InvalidRequest, KvError, OperationRefused, OutcomeUnknown, Overloaded
 from kvclient.errors import Outcome
@@ -24,8 +24,6 @@ FAILURES_LISTED_MAX = 8
 """Maximum number of failed items listed in a bulk call's error message. `StateError.items` has all of them."""
 NOT_SERVED = "this gateway serves only Dapr's state, lock and configuration APIs; the others need a Dapr sidecar"
 _TYPE = "type.googleapis.com/google.rpc."
-
-Result = TypeVar("Result")
 
 
 class Call(Enum):
@@ -265,7 +263,7 @@ def classify(error: KvError) -> Kind:
     return Kind.UNAVAILABLE if error.retryable else Kind.FAILED
 
 
-def combine_failures(
+def combine_failures[Result](
     call: Call, store: str, keys: Sequence[str], results: Sequence[Result | StateError]
 ) -> StateError | None:
     """Combine the per-item `results` of a bulk call into one error. Return None if every item was applied."""

@@ -13,7 +13,6 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar
 
 import msgpack  # type: ignore[import-untyped]
 
@@ -34,13 +33,12 @@ RING_HEADERS = (
     "hosts x nodes", "partitions", "max replicas / mean", "max primaries / mean", "start ms", "KB sent", "client ms",
 )  # fmt: skip
 CLUSTER_HEADERS = ("nodes", "ms CPU/s idle", "syncs/s idle", "ms CPU/s with writes", "syncs/s", "files", "memory")
-T = TypeVar("T")
 OPTIONS = options() | {
     "nodes": number(None, "sizes of real clusters (default: 3 9 16)") | {"nargs": "*", "default": [3, 9, 16]}
 }
 
 
-def timed(work: Callable[[], T]) -> tuple[T, float]:
+def timed[T](work: Callable[[], T]) -> tuple[T, float]:
     """Call `work` and return its result and its CPU time in milliseconds."""
     begun_s = time.process_time()
     return work(), (time.process_time() - begun_s) * 1e3

@@ -18,11 +18,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from time import perf_counter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 WARM_UP_S = 1.0
 
-T = TypeVar("T")
 Operation = Callable[[random.Random, str], Awaitable[object]]
 """Makes one request, given the worker's random numbers and a random key."""
 Requests = Mapping[str, Callable[[], Awaitable[object]]]
@@ -35,7 +34,7 @@ def key_names(count: int) -> Iterable[str]:
     return (f"key{number:08}" for number in range(count))
 
 
-async def fill(items: Iterable[T], call: Callable[[T], Awaitable[object]], workers: int = 256) -> None:
+async def fill[T](items: Iterable[T], call: Callable[[T], Awaitable[object]], workers: int = 256) -> None:
     """Call `call` once for every item, with `workers` calls in flight."""
     left = iter(items)
 

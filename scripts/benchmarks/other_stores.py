@@ -37,7 +37,7 @@ from dataclasses import replace
 from functools import partial
 from importlib import metadata
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import kvclient
 import kvclient.sync
@@ -50,7 +50,6 @@ START_TIMEOUT_S = 30.0
 HOST = "127.0.0.1"
 COPIES = 3
 FLOOR = Path(__file__).parents[1] / "floor.py"
-T = TypeVar("T")
 
 
 class Calls(NamedTuple):
@@ -134,7 +133,7 @@ def servers(
             process.wait()
 
 
-async def when_ready(directory: Path, attempt: Callable[[], Awaitable[T]]) -> T:
+async def when_ready[T](directory: Path, attempt: Callable[[], Awaitable[T]]) -> T:
     """Retry `attempt` until it succeeds, and return its result.
 
     Raises TimeoutError, with the end of each server's log, after `START_TIMEOUT_S`.

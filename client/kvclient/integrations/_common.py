@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from datetime import timedelta
 from functools import lru_cache, partial, wraps
 from itertools import product
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final
 from urllib.parse import quote
 
 from kvclient import sync
@@ -36,9 +36,6 @@ DJANGO_NAMESPACE: Final = "django:"
 """The prefix of the Django backend's keys. It is defined here so that `kvnode import` can use it without Django."""
 _BARE: Final = (None, "", "kvnode://")
 """The URLs that stand for the whole of KVNODE_URL."""
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def resolve(url: str | None) -> str:
@@ -148,7 +145,9 @@ def read_many(kv: sync.Store, keys: Iterable[str], timeout_s: float | None = Non
     return kv.get_many(keys, timeout=timeout_s)
 
 
-def in_thread(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
+def in_thread[**P, T](
+    method: Callable[Concatenate[Any, P], T],
+) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """Return an async wrapper that calls the blocking `method` in a thread.
 
     The wrapper calls the method of the same name on the object `self._blocking`, whose client is `_kv`.

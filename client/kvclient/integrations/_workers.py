@@ -16,18 +16,17 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextvars import copy_context
 from functools import cache, partial
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, TypeVar
 
 from kvclient import recording, sync
 
 THREADS_MAX: Final = 256
 """The number of async calls that run at once. Further calls wait for a thread."""
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 
-async def to_thread(kv: sync.Store, function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
+async def to_thread[**P, T](kv: sync.Store, function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
     """Run a blocking function that uses the client `kv` in the backends' pool of threads."""
     thread = kv._shared.connected()
     context = recording.context_before_connecting() if thread is None else thread.recorded_context()
@@ -61,7 +60,7 @@ class _Workers:
             _run(*self._jobs.get())
 
 
-def _run(future: Future[T], work: Callable[[], T]) -> None:
+def _run[T](future: Future[T], work: Callable[[], T]) -> None:
     if future.set_running_or_notify_cancel():
         try:
             future.set_result(work())

@@ -9,7 +9,7 @@ from typing import Any, Literal, overload
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item, V
 from kvclient.ops.listings import count_and_delete
-from kvclient.ops.requests.batch import Result, each, pipeline, unique_keys
+from kvclient.ops.requests.batch import each, pipeline, unique_keys
 from kvclient.ops.requests.call import Call
 from kvclient.ops.requests.first_error import combined_outcome, raise_batch_error, raise_write_error
 from kvclient.ops.transactions.atomically import enclosing, note_write
@@ -281,7 +281,7 @@ class BatchCalls(KeyCalls[V]):
     def _may_bypass(self, method: Callable[..., Any]) -> bool:
         return self._is_inherited(method) or getattr(self, method.__name__) in self._recorded
 
-    async def _pipeline(
+    async def _pipeline[Result](
         self, keys: Iterable[str], prepare: Callable[[str], Call[Result]], method: str, options: Mapping[str, Any]
     ) -> dict[str, Result | KvError]:
         """Run a batch. `method` and `options` tell an observer which single-key call each key stands for."""

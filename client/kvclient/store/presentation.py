@@ -9,13 +9,11 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import wraps
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvclient.errors import EtagMismatch, OperationRefused, OutcomeUnknown
 from kvclient.item import Item, TypedItem
 from kvclient.store.base import StoreBase
-
-Class = TypeVar("Class", bound=type[StoreBase])
 
 _UNWRAPPED: Final = (
     *("transact", "atomically", "snapshot"),  # their keys may belong to other stores
@@ -25,7 +23,7 @@ _UNWRAPPED: Final = (
 )
 
 
-def presenting(cls: Class) -> Class:
+def presenting[Class: type[StoreBase]](cls: Class) -> Class:
     """Decorate a subclass of `Store`, so that the items of all its calls pass through its `_present`."""
     for name, method in inspect.getmembers(cls, inspect.isfunction):
         if name.startswith("_") or name in _UNWRAPPED:

@@ -323,7 +323,7 @@ class TransactionCalls(KeyCalls[V]):
         raise NotImplementedError
 
 
-def _awaitable(returned: Awaitable[T]) -> Awaitable[T]:
+def _awaitable[T](returned: Awaitable[T]) -> Awaitable[T]:
     """Return what a transaction function returned. Raises InvalidRequest if it cannot be awaited."""
     if not isawaitable(returned):
         raise InvalidRequest(

@@ -9,7 +9,7 @@ import os
 import sys
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from kvclient.errors import KvError, LockLost
 from kvclient.ops.locks.lease import Lease
@@ -19,7 +19,6 @@ from kvclient.sync_runner.thread import Thread
 CLEANUP_S: Final = 2.0
 """How long an interrupted caller waits for its release, or to leave the lock's queue. Its process may end next."""
 
-T = TypeVar("T")
 Find = Callable[[], tuple[Thread, Store]]
 """Returns this process's thread and async store. A reference to it keeps the client open."""
 
@@ -64,7 +63,7 @@ def end_block(lease: Lease, kind: type[BaseException] | None) -> None:
             lease.release()
 
 
-class Block(Generic[T]):
+class Block[T]:
     """A blocking form of the async context manager that `make` returns for a store."""
 
     def __init__(self, find: Find, make: Callable[[Store], AbstractAsyncContextManager[T]]) -> None:

@@ -67,7 +67,7 @@ class Watch(Generator[T]):
             source.end()
 
 
-def key_watch(thread: Thread, watch: AsyncWatch[T], store: object) -> Watch[T]:
+def key_watch[T](thread: Thread, watch: AsyncWatch[T], store: object) -> Watch[T]:
     """Return the blocking form of `watch`, which lives on `thread` and belongs to the blocking `store`."""
 
     async def fill(ready: deque[T]) -> None:

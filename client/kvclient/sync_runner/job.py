@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Coroutine, Generator
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from kvclient.errors import OutcomeUnknown
 from kvclient.net.addressing import threads
 
 CLOSED_DURING_CALL: Final = "the client was closed during the call, which may or may not be applied"
 
-T = TypeVar("T")
 
-
-class Job(Generic[T]):
+class Job[T]:
     """A coroutine that a caller has passed to the loop, and its outcome."""
 
     def __init__(

@@ -16,7 +16,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 from kvclient import InvalidRequest, RawJson
 from kvclient.content import raw_json_at
@@ -33,7 +33,6 @@ _delimiter = re.compile(r"[ \t\n\r]*([,\]}])[ \t\n\r]*").match
 _assigned_names = re.compile(r"""\b([\w.-]{1,40}+)[\\"' ]{0,8}[:=]""").findall
 _FILTERS = frozenset({"prefix", "match", "separator", "after", "before"})
 
-Field = TypeVar("Field")
 Reader = Callable[[str, int], tuple[Any, int]]
 
 
@@ -170,7 +169,7 @@ def _text(fields: Mapping[str, Any], name: str) -> str:
     return _field(fields, name, str, "a string")
 
 
-def _field(fields: Mapping[str, Any], name: str, kind: type[Field], expected: str) -> Field:
+def _field[Field](fields: Mapping[str, Any], name: str, kind: type[Field], expected: str) -> Field:
     """Return the field `name`, which must have type `kind`, or that type's empty value if it is missing or null."""
     value = fields.get(name)
     if value is None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from typing import TypeVar
 
 from google.protobuf import json_format
 from google.protobuf.message import Message
@@ -18,7 +17,6 @@ from kvnode.dapr.options import Save, parse_ttl, with_operation
 from kvnode.dapr.protos import runtime_pb2
 from kvnode.dapr.state import StateStore
 
-Body = TypeVar("Body", bound=Message)
 _INCREMENT_QUERY = ("min", "max", "consistency", "metadata.ttlInSeconds", "metadata.sessionToken")
 
 
@@ -69,7 +67,7 @@ async def get_configuration(request: Request, store: StateStore, key: str) -> Ht
     return responses.json_response(200, items) if items else NO_CONTENT
 
 
-async def _lock_request(request: Request, message: Body) -> Body:
+async def _lock_request[Body: Message](request: Request, message: Body) -> Body:
     """Parse the JSON body of a lock or an unlock into the protobuf `message`, and return that message.
 
     As in Dapr, protobuf's JSON rules apply: `resource_id` means the same as `resourceId`, and a number may be quoted.

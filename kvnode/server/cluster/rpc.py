@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Iterable
-from typing import Final, Generic, TypeVar, TypeVarTuple
+from typing import Final, TypeVar, TypeVarTuple
 
 from kvclient.wire import codes
 from kvnode.server import messages as m
@@ -290,7 +290,7 @@ class Rpc:
             self.notify((index, reason))
 
 
-class Inbox(Generic[T]):
+class Inbox[T]:
     """A queue through which callbacks pass values to an RPC, such as the result of an operation.
 
     Each kind of wait has its own inbox, so a late value cannot be mistaken for a reply or for another value.

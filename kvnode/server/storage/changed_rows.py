@@ -10,7 +10,7 @@ Nothing here is durable, and a node without a follower notes nothing.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvnode.server.storage import row_codec, row_delta
 from kvnode.server.storage.group_commit import Group, GroupCommitter
@@ -22,8 +22,6 @@ CHANGES_KEY_OVERHEAD_BYTES: Final = 100
 FOLLOWERS_MAX: Final = 4
 """A further follower gets no lists, and so reads whole snapshots."""
 _DELTA_PREFIX: Final = row_codec.meta_key(row_delta.PREFIX)
-
-Follower = TypeVar("Follower")
 
 
 class _Changes:
@@ -46,7 +44,7 @@ class _Changes:
                 self._bytes += len(key) + CHANGES_KEY_OVERHEAD_BYTES
 
 
-class ChangedRows(Generic[Follower]):
+class ChangedRows[Follower]:
     """The changes of one engine's rows, for each follower."""
 
     def __init__(self, groups: GroupCommitter) -> None:

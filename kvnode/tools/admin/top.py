@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from statistics import median
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import kvclient
 from kvclient.internal import Partitions
@@ -36,7 +36,6 @@ _PREFIX_END: Final = re.compile(r"(?<=[/:|._-])(?![/:|])|(?<=[^0-9])(?=[0-9]+$)"
 _SUMMED: Final = ("calls_per_s", "bytes_per_s", "errors", "conflicts")
 _NO_END_MS: Final = 1 << 60
 
-_Name = TypeVar("_Name")
 Report = dict[str, Any]
 Rename = Callable[[str, str], tuple[str, str] | None]
 """Returns the names under which to show a store and a key or prefix, or None to hide them."""
@@ -270,8 +269,8 @@ def _widened(subject: Subject) -> set[Subject]:
     return {subject, *((kind, store, key[:end], True) for end in ends)}
 
 
-def _sums(pairs: Iterable[tuple[_Name, float]]) -> dict[_Name, float]:
-    sums: defaultdict[_Name, float] = defaultdict(float)
+def _sums[Name](pairs: Iterable[tuple[Name, float]]) -> dict[Name, float]:
+    sums: defaultdict[Name, float] = defaultdict(float)
     for name, amount in pairs:
         sums[name] += amount
     return dict(sums)

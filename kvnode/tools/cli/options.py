@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 _WAIT_S_MAX = 3600.0
 """The longest `connect_timeout`, in seconds, that `kvclient.connect` accepts."""
-Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 NOT_FOUND = 1
 TIMEOUT_S_MAX = 3600.0
 """The longest request timeout, in seconds, that a cluster can be configured to allow."""
@@ -169,7 +168,9 @@ class ClusterOptions:
             raise
 
 
-def _options(*options: Callable[[Decorated], Decorated]) -> Callable[[Decorated], Decorated]:
+def _options[Decorated: Callable[..., Any]](
+    *options: Callable[[Decorated], Decorated],
+) -> Callable[[Decorated], Decorated]:
     def decorate(command: Decorated) -> Decorated:
         for option in reversed(options):
             command = option(command)

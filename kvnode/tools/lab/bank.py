@@ -39,7 +39,7 @@ async def transaction(kv: kvclient.Kv, name: str) -> None:
 
     async def move(tx: kvclient.Transaction) -> None:
         items = await tx.get_many(["ada", "bob"])
-        accounts: dict[str, dict[str, int]] = {who: item.value if item else {} for who, item in items.items()}
+        accounts: dict[str, Account] = {who: item.value if item else {} for who, item in items.items()}
         tx.put("ada", with_entry(accounts["ada"], name, -AMOUNT))
         await _pause_halfway()
         tx.put("bob", with_entry(accounts["bob"], name, AMOUNT))

@@ -10,7 +10,7 @@ A line has a name, a subject, and the fields that differ from their defaults.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args
+from typing import Annotated, Any, Final, Literal, NamedTuple, get_args
 
 from msgspec import Meta, Struct, ValidationError, convert, structs, to_builtins
 
@@ -135,7 +135,6 @@ class Script(NamedTuple):
     steps: tuple[Step, ...] = ()
 
 
-Line = TypeVar("Line", Start, Step)
 STEP_DEFAULTS: Final = {field.name: field.default for field in structs.fields(Step) if not field.required}
 
 
@@ -164,7 +163,7 @@ def parse(text: str) -> Script:
     return Script(_parse_line(Start, lines[0][1:]), tuple(_parse_line(Step, words) for words in lines[1:]))
 
 
-def _parse_line(kind: type[Line], words: list[str]) -> Line:
+def _parse_line[Line: (Start, Step)](kind: type[Line], words: list[str]) -> Line:
     fields: dict[str, Any] = {}
     for position, word in zip(kind.__struct_fields__, words, strict=False):
         name, _, value = word.rpartition("=")

@@ -10,12 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from scripts.harness.simulator.run import Verdict, run
 from scripts.harness.simulator.scenario import Action, Cluster, Scenario
-
-T = TypeVar("T")
 
 SEEDS_EACH: Final = 3
 _NEXT_SEED: Final = 1_000_003
@@ -70,7 +68,7 @@ class _Shrinking:
         return False
 
 
-def _without(things: Sequence[T]) -> Iterator[tuple[T, ...]]:
+def _without[T](things: Sequence[T]) -> Iterator[tuple[T, ...]]:
     """Yield copies of `things` with one chunk removed, from halves down to single elements."""
     size = len(things) // 2
     while size:

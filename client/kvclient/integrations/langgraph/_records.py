@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -114,11 +114,10 @@ class Task(msgspec.Struct, omit_defaults=True):
     """The writes, if they do not fit into the record. `writes` then holds UNREADABLE."""
 
 
-Record = TypeVar("Record", Saved, Task)
 encode: Final = msgspec.msgpack.encode
 
 
-def decode(item: Item, kind: type[Record]) -> Record:
+def decode[Record: (Saved, Task)](item: Item, kind: type[Record]) -> Record:
     try:
         return msgspec.msgpack.decode(item.raw, type=kind)
     except msgspec.DecodeError as error:

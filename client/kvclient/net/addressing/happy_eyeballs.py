@@ -10,17 +10,15 @@ import asyncio
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from kvclient import tasks
 
 STAGGER_S: Final = 0.25
 """Delay before the host's next IP address is tried in parallel."""
 
-T = TypeVar("T")
 
-
-async def race(
+async def race[T](
     addresses: list[str], connect: Callable[[str], Awaitable[T]], close: Callable[[T], None]
 ) -> T | list[Exception]:
     """Call `connect` with each address, with staggered starts, until one call succeeds.
@@ -53,7 +51,7 @@ async def race(
             close(unused)
 
 
-async def connect_to_any(addresses: list[str], port: int, connect: Callable[..., Awaitable[T]]) -> T:
+async def connect_to_any[T](addresses: list[str], port: int, connect: Callable[..., Awaitable[T]]) -> T:
     """Open a TCP connection to one of the IP addresses. If all fail, raise the first OSError.
 
     `connect` is called once, with the keywords `host` and `port`, or `sock`, as `asyncio.open_connection` takes them.

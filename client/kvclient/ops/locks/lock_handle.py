@@ -10,15 +10,13 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import wraps
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 from weakref import ref
 
 from kvclient.errors import InvalidRequest
 from kvclient.ops.locks.decorators import AsyncDecorator
 from kvclient.ops.locks.lease import Lease
 from kvclient.state.locks import Claim
-
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 _REDIS_OPTIONS: Final = {
     "blocking": "use `wait=0` to try once, and catch LockNotAcquired; without `wait`, the call waits for the lock",
@@ -27,7 +25,7 @@ _REDIS_OPTIONS: Final = {
 }
 
 
-def hints_at_options(lock: Method) -> Method:
+def hints_at_options[Method: Callable[..., Any]](lock: Method) -> Method:
     """Decorate `Store.lock`, so that its TypeError for an option of Redis's locks names the equivalent."""
     lock.__qualname__ = "Store.lock"  # for Python's own TypeErrors; `name_methods_after` sees only the wrapper
 

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from kvclient.net.connections.replies import Reply
 from kvclient.ops.requests import eventual_write, read, retry, strong_write
 from kvclient.ops.requests.call import Call, EventualWrite, Read, StrongWrite
 
-T = TypeVar("T")
 
-
-def run_call(call: Call[T], reply: Reply | None = None) -> Coroutine[Any, Any, T]:
+def run_call[T](call: Call[T], reply: Reply | None = None) -> Coroutine[Any, Any, T]:
     """Run a call and return its result. If the caller has already sent it, `reply` is the reply to that attempt."""
     return retry.run(call, _resume, reply)
 

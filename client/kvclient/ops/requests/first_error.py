@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from kvclient.errors import KvError, Outcome, advise_without_id
 
-Key = TypeVar("Key")
-T = TypeVar("T")
 KEYS_NAMED_MAX: Final = 5
 """How many failed keys a message names. `failed_keys` has them all."""
 
 
-def raise_first_error(results: Mapping[Key, T | KvError]) -> dict[Key, T]:
+def raise_first_error[Key, T](results: Mapping[Key, T | KvError]) -> dict[Key, T]:
     """Return `results` if none is an error. Otherwise raise the first error, with a note that names its key."""
     failed = [(key, result) for key, result in results.items() if isinstance(result, KvError)]
     if failed:
@@ -46,7 +44,7 @@ def raise_write_error(results: Mapping[str, object]) -> None:
         raise
 
 
-def combined_outcome(results: Mapping[Key, object]) -> Outcome:
+def combined_outcome[Key](results: Mapping[Key, object]) -> Outcome:
     """Return the outcome of a batch of writes."""
     outcomes = {result.outcome if isinstance(result, KvError) else "applied" for result in results.values()}
     if outcomes <= {"applied"}:

@@ -66,10 +66,9 @@ _BYTES_PER_PAUSE = 64 * 1024
 """The backoff grows with the size of a write, because a node must receive the whole value to reject it."""
 
 T = TypeVar("T")
-Timed = TypeVar("Timed", bound=Get | Write | Merge)
 
 
-async def run(call: Call[T], resume: Callable[[Any, Reply], Awaitable[Reply]], reply: Reply | None = None) -> T:
+async def run[T](call: Call[T], resume: Callable[[Any, Reply], Awaitable[Reply]], reply: Reply | None = None) -> T:
     """Run a call and return its result. `resume` continues it if the `reply` to its first attempt is no answer."""
     try:
         if reply is None:
@@ -339,7 +338,7 @@ def left_ms(context: ClientContext, deadline_s: float) -> int:
     return max(1, int((deadline_s - context.loop.time()) * 1000))
 
 
-def with_time_left(message: Timed, context: ClientContext, deadline_s: float) -> Timed:
+def with_time_left[Timed: Get | Write | Merge](message: Timed, context: ClientContext, deadline_s: float) -> Timed:
     """Copy a request for a retry and update its timeout. The original may still be in a send queue."""
     message = copy(message)
     message.timeout_ms = left_ms(context, deadline_s)

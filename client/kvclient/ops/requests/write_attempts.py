@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from enum import Enum
-from typing import Generic, TypeVar
 
 from kvclient import runtime
 from kvclient.errors import (
@@ -29,9 +28,6 @@ from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.retry import PAUSE_S, Attempt, Failover, Won
 from kvclient.wire.client_messages import CHECK_NONE, DELETE, PUT, Failed, Merge, Mutate, Write
 
-Request = TypeVar("Request", bound=Mutate | Write | Merge)
-State = TypeVar("State", bound=Enum)
-
 ONE_COPY_REMEDY = (
     "A default write needs a majority of the replicas, so bring back the missing nodes. With w = 1 in a store's"
     ' settings, a write at the level "eventual" needs only one, but it can be lost after it was acknowledged'
@@ -39,7 +35,7 @@ ONE_COPY_REMEDY = (
 """It does not advise `w=1` in the call, because such a put can lose to an earlier default put of its key."""
 
 
-class WriteAttempts(ABC, Generic[Request, State]):
+class WriteAttempts[Request: Mutate | Write | Merge, State: Enum](ABC):
     """The attempts of one write. A subclass says which state follows each reply, and what that state does."""
 
     operation_id = ""

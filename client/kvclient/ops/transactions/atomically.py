@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from types import FunctionType, ModuleType
-from typing import Any, Final, Generic, TypeVar, overload
+from typing import Any, Final, TypeVar, overload
 
 from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, OutcomeUnknown
@@ -50,7 +50,6 @@ from kvclient.wire.client_messages import (
 from kvclient.wire.values import NO_VERSION, body_is_absent, body_version
 
 Key = TypeVar("Key")
-Found = TypeVar("Found")
 MakeSteps = Callable[[Any, Sequence[Operation]], KeySteps]
 """A function that converts a key (a string or `(store, key)`) and its transaction operations into `KeySteps`."""
 Read = Callable[[bytes], Awaitable[bytes]]
@@ -150,7 +149,7 @@ class _Run(dict[bytes, _Touched]):
     """A key that the function read, and then wrote through the client instead of the transaction."""
 
 
-class Transaction(Generic[V]):
+class Transaction[V = Any]:
     """The handle through which the function passed to `Store.atomically` reads and writes keys.
 
     Writes are buffered, and committed after the function returns. Reads raise the same errors as a strong `get`; the
@@ -564,7 +563,7 @@ def _refers_to(root: object, wanted: type) -> bool:
     return False
 
 
-def _unwrap(replies: dict[Key, Found | KvError]) -> dict[Key, Found]:
+def _unwrap[Key, Found](replies: dict[Key, Found | KvError]) -> dict[Key, Found]:
     """Return the results of a batch of reads, or raise the first error among them."""
     found: dict[Key, Found] = {}
     for key, reply in replies.items():

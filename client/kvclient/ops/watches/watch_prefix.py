@@ -21,7 +21,7 @@ from datetime import datetime
 from functools import partial
 from itertools import accumulate, islice
 from math import inf
-from typing import Final, Generic, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 from kvclient.errors import KvError, client_closed
 from kvclient.item import Item, V
@@ -59,7 +59,7 @@ _CLOCK_S: Final = 1.0
 """Longest time that a watch sleeps while one of its keys has an expiry, because the cluster's clock may jump."""
 
 
-class KeyChange(NamedTuple, Generic[V]):
+class KeyChange[V = Any](NamedTuple):
     """A key and its new state, as yielded by `watch_prefix`."""
 
     key: str
@@ -79,7 +79,7 @@ class _Scan:
     items: AsyncIterator[Item] | None = None
 
 
-class PrefixWatch(Generic[V]):
+class PrefixWatch[V = Any]:
     """An endless asynchronous iterator of `KeyChange`, returned by `Store.watch_prefix`.
 
     It stays usable after an error, a timeout or a cancellation: the next iteration continues where it stopped. One task

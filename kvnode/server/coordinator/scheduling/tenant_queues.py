@@ -8,16 +8,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from kvclient.wire import codes
 from kvnode.server.cluster.peers import ClientLink, Link
 from kvnode.server.coordinator.request import ForwardLink, Request
 
-T = TypeVar("T")
 
-
-class _Queue(Generic[T]):
+class _Queue[T]:
     """One tenant's requests in arrival order."""
 
     def __init__(self, tenant: object) -> None:
@@ -25,7 +23,7 @@ class _Queue(Generic[T]):
         self.waiting: deque[tuple[Request, T]] = deque()
 
 
-class TenantQueues(Generic[T]):
+class TenantQueues[T]:
     """A round-robin queue of requests, with one FIFO queue per tenant (a user, or a connection without one).
 
     Each request is stored with a value of type `T`, which the caller needs to start it.

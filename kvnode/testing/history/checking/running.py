@@ -5,12 +5,9 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from itertools import accumulate
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class Running(Generic[T]):
+class Running[T]:
     """Combines items in the order of their times.
 
     With `max`, and the items 5, 9 and 7 at the times 1, 2 and 3, the result is 5 before time 2, and 9 before time 4.
