@@ -43,6 +43,7 @@ from kvnode.faults.fault_log import FaultLog
 from kvnode.faults.injections import KINDS, Injection, Kind, Untested, last_faults
 from kvnode.faults.retries import QUIET_CALLS, Attempt, Retries
 from kvnode.faults.sites import Site, SiteCall
+from kvnode.util import forkserver
 
 ROWS_MAX: Final = 16_384
 """The size of the table. Further sites share their state with others."""
@@ -304,6 +305,7 @@ def injecting(log: FaultLog, seed: int, loop: object = None, *, injector: str = 
     faults.loop = loop
     log.injections.append(faults.injections)
     try:
+        forkserver.pass_on(recording.VARIABLE)
         recording.begin(directory, injector)
         recording.join_connected(directory)
         yield faults

@@ -18,6 +18,7 @@ from kvnode.config import Config, local
 from kvnode.faults.interface import Faults
 from kvnode.testing.real import Cluster, Processes, RealFaults
 from kvnode.testing.simulated import URL_VARIABLE, Simulator, simulated_url
+from kvnode.util import forkserver
 from kvnode.util.system import NODE_PLATFORMS
 
 
@@ -68,6 +69,7 @@ def kv_cluster(_kv_processes: Processes, _kv_anonymous: None, monkeypatch: pytes
     cluster = _kv_processes.fresh()
     monkeypatch.setattr(url, "replaced_by_test", url.from_environment())
     monkeypatch.setenv(URL_VARIABLE, f"kvnode://{cluster.address}")
+    forkserver.pass_on(URL_VARIABLE, *credentials.VARIABLES)
     return cluster
 
 

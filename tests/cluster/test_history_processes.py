@@ -69,6 +69,19 @@ def test_the_race_of_forked_workers_is_reported_with_its_lines(url):
     assert f"{Path(__file__).name}:{sell.__code__.co_firstlineno + 3})" in text
 
 
+def test_each_block_records_the_workers_of_a_fork_server(url):
+    """The server keeps the environment of the first block."""
+    for key in ("first", "second"):
+        with kvnode.History() as history, kvclient.sync.connect(url) as kv:
+            kv.put(key, 1)
+            code = f"import kvclient.sync\nwith kvclient.sync.connect({url!r}) as kv: kv.put({key!r}, 2)"
+            worker = multiprocessing.get_context("forkserver").Process(target=exec, args=(code, {}))
+            worker.start()
+            worker.join(60)
+            assert kv.get(key).value == 2
+        history.check().assert_passed(allow_anomalies=False)
+
+
 def test_a_killed_process_leaves_its_call_with_an_unknown_outcome(url):
     # The process dies when the reply has arrived, but before the recorder learns of it.
     die = "import os, kvnode.testing.history.recording.recorder as r\n"

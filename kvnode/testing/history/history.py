@@ -15,6 +15,7 @@ from kvnode.testing.history.recording.log import Log
 from kvnode.testing.history.recording.merge import Recording, merged
 from kvnode.testing.history.recording.records import Reason
 from kvnode.testing.history.report import HistoryReport
+from kvnode.util import forkserver
 from kvnode.util.system import NODE_PLATFORMS
 
 Client = TypeVar("Client")
@@ -48,6 +49,7 @@ class History:
         directory = self._log.share().directory
         self._has_block = True
         connections.logs[os.getpid(), directory] = self._log
+        forkserver.pass_on(recording.VARIABLE)
         recording.begin(directory, connections.__name__)
         return self
 
