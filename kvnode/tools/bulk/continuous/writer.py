@@ -79,6 +79,8 @@ def opened(path: Path) -> Iterator[Writer]:
             db = stack.enter_context(closing(layout.connect(real, "mode=rw")))
             for setting in ("journal_mode = WAL", "synchronous = FULL", "fullfsync = ON", f"busy_timeout = {_BUSY_MS}"):
                 db.execute(f"PRAGMA {setting}")
+            # Otherwise the first page of `slots` keeps its records when the table outgrows it. The default varies.
+            db.execute("PRAGMA secure_delete = ON")
             db.execute("CREATE TEMP TABLE seen (slot INTEGER PRIMARY KEY)")
             db.executescript(_EXPIRING)
             writer = Writer(path, db)
