@@ -11,6 +11,7 @@ pytestmark = pytest.mark.slow
 WITHOUT_POSIX = """
 import asyncio, os, select, signal, socket, ssl, sys, sysconfig, time
 sysconfig.get_config_vars()  # it loads a module whose name depends on the platform
+asyncio.new_event_loop().close()  # so does the first loop
 sys.modules.update(dict.fromkeys(("fcntl", "grp", "pwd", "resource", "termios", "uvloop")))
 for module, names in {
     os: "fork register_at_fork getuid geteuid O_NONBLOCK O_CLOEXEC O_NOFOLLOW O_DIRECTORY",
