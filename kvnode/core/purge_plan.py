@@ -22,9 +22,6 @@ from kvnode.core.paxos.register import visible_body
 
 NEVER_MS: Final = 1 << 62
 """The due time of a permanent value."""
-_DEFERRED_BYTES_MAX: Final = 1024
-"""Freeing a value up to this size saves little space, because its tombstone keeps the key and the outcomes."""
-DEFERRED_MS_MAX: Final = 120_000
 
 
 class Step(IntEnum):
@@ -99,23 +96,6 @@ def due_time_ms(key_state: KeyState, grace_ms: int) -> int:
     if key_state.anchored_ms:
         return key_state.anchored_ms + grace_ms
     return min(dedup.ends_ms(key_state.committed.dedup_table), NEVER_MS)
-
-
-def deferred_time_ms(key_state: KeyState) -> int:
-    """Return the Unix time until which a busy purge leaves an expired value, or 0 if the value should not wait (R230).
-
-    For example, a strong put has a TTL of two seconds. The key keeps that put's outcome for about a minute, so freeing
-    the value on time needs one round, and anchoring its tombstone needs another. Afterwards, one round does both.
-    """
-    committed = key_state.committed
-    if key_state.overlay or len(committed.body) > _DEFERRED_BYTES_MAX:
-        return 0
-    expires_ms = _value_expiry_ms(key_state)
-    ends_ms = dedup.ends_ms(committed.dedup_table)
-    if not 0 < expires_ms < ends_ms <= expires_ms + DEFERRED_MS_MAX:
-        return 0
-    mark("purge-defers-value")
-    return ends_ms
 
 
 def needs_purge(key_state: KeyState) -> bool:

@@ -23,7 +23,7 @@ from typing import Final
 from kvclient.wire.values import NO_BALLOT
 from kvnode.config import Limits
 from kvnode.core.model.record import KeyState
-from kvnode.core.purge_plan import NEVER_MS, deferred_time_ms, due_time_ms, has_value, is_in_grace
+from kvnode.core.purge_plan import NEVER_MS, due_time_ms, has_value, is_in_grace
 from kvnode.server.cluster.view import View
 from kvnode.server.repair.due_index import Due, DueIndex
 from kvnode.server.repair.index_pruner import IndexPruner
@@ -132,8 +132,6 @@ class PurgeQueue:
         self._upcoming_ms = 1000.0 * limits.scan_pause_s
         self.defers_tombstones = False
         """Whether the tombstones are paused. The caller sets it."""
-        self.defers_values = False
-        """Whether small values wait until one round can both free and anchor them. The caller sets it."""
         self.overflowed = 0
 
     # -- what it holds
@@ -193,11 +191,7 @@ class PurgeQueue:
 
     def due_ms(self, key: bytes, key_state: KeyState) -> int:
         """Return the Unix time of the key's next step, by the settings of its store."""
-        due_ms = due_time_ms(key_state, self._view.settle_after_ms(key) if key_state.anchored_ms else 0)
-        # A value counts against a budget until it is freed (R130).
-        if self.defers_values and not self._view.of_key(key).store.bytes_max:
-            return deferred_time_ms(key_state) or due_ms
-        return due_ms
+        return due_time_ms(key_state, self._view.settle_after_ms(key) if key_state.anchored_ms else 0)
 
     # -- arriving
 

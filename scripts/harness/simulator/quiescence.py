@@ -21,7 +21,6 @@ from kvnode.core.model.record import KeyState
 from kvnode.core.model.row_key import name_of, store_of
 from kvnode.core.model.version import version_text
 from kvnode.core.paxos.register import visible_body
-from kvnode.core.purge_plan import DEFERRED_MS_MAX
 from kvnode.testing.simulation.world import SimHost
 from scripts.harness.simulator.compiled import has_oracle
 from scripts.harness.simulator.faults import clocks_are_correct
@@ -100,10 +99,7 @@ class QuiescenceCheck:
             await self._wait_for_purges()
         if has_oracle():  # compiled objects do not list their attributes
             hosts = [host for host in self._world.members if host.is_serving]
-            extra_s = 2 * self._ahead_s + clock_behind_s(self._scenario)
-            if "purge_keys_max" in self._scenario.cluster.limits:  # only so small a queue makes the purge slow writers
-                extra_s += DEFERRED_MS_MAX / 1000
-            await check_leaks(hosts, is_whole=is_whole, extra_s=extra_s)
+            await check_leaks(hosts, is_whole=is_whole, extra_s=2 * self._ahead_s + clock_behind_s(self._scenario))
         if has_purges:
             await self._check_purges_last()
         await self._world.run_client("judge", self._make_final_reads)

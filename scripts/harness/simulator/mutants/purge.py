@@ -14,11 +14,9 @@ from kvnode.core.paxos import change, proposer, register
 from kvnode.core.paxos.proposer import Round
 from kvnode.core.paxos.quorum_read import FastRead
 from kvnode.core.paxos.register import Register, Verdict
-from kvnode.core.purge_plan import NEVER_MS, deferred_time_ms
 from kvnode.server.cluster.view import View
 from kvnode.server.coordinator import optimistic_reads
 from kvnode.server.coordinator.eventual import read_fanout, reads
-from kvnode.server.repair import purge_queue
 from kvnode.server.repair.anti_entropy import responder
 from kvnode.server.repair.due_index import DueIndex
 from kvnode.server.repair.index_pruner import IndexPruner
@@ -272,8 +270,3 @@ def expired_value_is_dropped_without_tombstone(patch: Patcher) -> None:
         return original(self, key, key_state)
 
     patch.setattr(Tombstones, "on_row", drop)
-
-
-def deferred_values_are_never_freed(patch: Patcher) -> None:
-    """Forget a small expired value that a purge which slows writers has left for later."""
-    patch.setattr(purge_queue, "deferred_time_ms", lambda key_state: NEVER_MS if deferred_time_ms(key_state) else 0)

@@ -194,8 +194,6 @@ SIDE_STORES: Final = replace(
     background_fraction=1.0,
 )
 """Most runs have stores with their own `gc_grace`, and sessions that wait in the due index."""
-SLOW_PURGE: Final = replace(SIDE_STORES, limits={"link_silence_s": 1.0, "purge_keys_max": 4, "scan_pause_s": 86400})
-"""A few sessions put the writers ahead of the purge, and no walk over all rows finds what it forgets."""
 MOVED_SESSIONS: Final = Bias(
     shapes=((3, 3, 2, 2),), faults=(), operations=10, horizon_ms=3000.0, changes=2, background_fraction=1.0
 )
@@ -533,7 +531,6 @@ MUTANTS: Final = (
     ),
     Mutant(purge.all_stores_have_the_default_grace, "R35, R37", RESURRECTED, 40, SIDE_STORES),
     Mutant(purge.index_loses_distant_keys, "R254", "an expired value stays", 40, SIDE_STORES),
-    Mutant(purge.deferred_values_are_never_freed, "R230", "an expired value stays", 300, SLOW_PURGE),
     Mutant(purge.new_primary_waits_for_the_full_walk, "R254", "an expired value stays", 60, MOVED_SESSIONS),
     Mutant(purge.index_is_never_pruned, "R254", "an index entry outlasts its key", 60, MOVED_SESSIONS),
     Mutant(purge.freeing_keeps_its_bytes, "R95", "values are no longer freed", 20, RENEWALS),

@@ -9,7 +9,6 @@ from support.world import World
 from kvclient.wire.status import SLOW_DISK
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.purge_pace import STEPS_PER_KEY, PurgePace
-from kvnode.core.purge_plan import has_value
 from kvnode.server import messages as m
 from kvnode.server.coordinator.budget.store_budget import StoreBudget
 from kvnode.server.repair import purge
@@ -202,51 +201,6 @@ def test_a_peer_that_ignores_the_primary_is_caught(monkeypatch: pytest.MonkeyPat
     peers_ignore_a_late_purge(monkeypatch)
     with pytest.raises(AssertionError):
         test_another_coordinator_holds_the_primarys_keys_while_the_primary_says_so()
-
-
-def after_overload(is_overloaded: bool = True, **store: object) -> tuple[World, int]:
-    """Return a world in which the primary of "k" has just stopped holding writers, and that node."""
-    world, at = closed_gate(**store)
-    world.run(3.0 if is_overloaded else 60.0)
-    assert world.hosts[at].node.purge_gate.pace.slows_writers is is_overloaded
-    return world, at
-
-
-def holds_value(world: World, at: int) -> bool:
-    return has_value(world.register(at, "k").latest)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("is_overloaded", "store", "size", "timeout_ms", "waits"),
-    [
-        pytest.param(True, {}, 200, 5000, True, id="a small value"),
-        pytest.param(False, {}, 200, 5000, False, id="no overload"),
-        pytest.param(True, {"bytes_max": 1 << 20}, 200, 5000, False, id="a budget"),
-        pytest.param(True, {}, 2000, 5000, False, id="a large value"),
-        pytest.param(True, {}, 200, 600_000, False, id="an outcome that is kept for long"),
-    ],
-)
-def test_a_purge_that_slows_writers_leaves_only_small_expired_values(
-    is_overloaded: bool, store: dict, size: int, timeout_ms: int, waits: bool
-) -> None:
-    world, at = after_overload(is_overloaded, **store)
-    applied(world, world.put("k", b"v" * size, at, ttl_ms=1000, timeout_ms=timeout_ms))
-    world.run(3.0)
-    assert holds_value(world, at) is waits
-    assert world.read("k", at) is None
-
-
-@pytest.mark.slow
-def test_a_value_that_was_left_is_freed_and_anchored_by_one_round() -> None:
-    world, at = after_overload()
-    applied(world, world.put("k", b"v", at, ttl_ms=1000))
-    world.run(70.0, until=lambda: not holds_value(world, at))
-    freed_at = world.register(at, "k").latest.committed_ballot
-    world.run(70.0, until=lambda: world.register(at, "k").latest.anchored_ms)
-    row = world.register(at, "k").latest
-    assert row.anchored_ms
-    assert row.committed_ballot == freed_at
 
 
 def slow_purge(patch: pytest.MonkeyPatch, nodes: int) -> World:
