@@ -8,6 +8,7 @@ The writes come last and are not part of the history, so that they cannot hide l
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -16,11 +17,13 @@ from typing import Any, Final
 import kvclient
 from kvclient.errors import KvError
 from kvclient.wire.values import body_content, body_times, body_version
+from kvnode.config import Limits
 from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import KeyState
-from kvnode.core.model.row_key import name_of, store_of
+from kvnode.core.model.row_key import name_of, prefix_of, store_of
 from kvnode.core.model.version import version_text
 from kvnode.core.paxos.register import visible_body
+from kvnode.server.repair.row_walker import INTERVAL_S
 from kvnode.testing.simulation.world import SimHost
 from scripts.harness.simulator.compiled import has_oracle
 from scripts.harness.simulator.faults import clocks_are_correct
@@ -156,10 +159,25 @@ class QuiescenceCheck:
         kept = {side.name.encode() for side in cluster.side_stores if side.gc_grace_s > PURGE_S}
         short_s = [side.gc_grace_s for side in cluster.side_stores if side.gc_grace_s <= PURGE_S]
         end_s = self._world.loop.now_s + max([cluster.gc_grace_s, *short_s]) + PURGE_S + 2 * self._ahead_s
+        end_s += self._untracked_proposals_s()
         while left := self._tombstones(kept):
             if self._world.loop.now_s > end_s:
                 fail_check("tombstone is never purged", left)
             await asyncio.sleep(POLL_S)
+
+    def _untracked_proposals_s(self) -> float:
+        """Return the time that the proposals beyond `undecided_max` may take, because a purge waits for them.
+
+        A node scans a partition once in `INTERVAL_S`, and each scan decides `undecided_max` of its proposals.
+        """
+        limit = self._scenario.cluster.limits.get("undecided_max", Limits().undecided_max)
+        proposals = Counter(
+            (host.index, prefix_of(key))
+            for host in self._world.members
+            for key, row in host.engine.scan(b"", b"\xff\xff")
+            if _latest(host, key, row).accepted_ballot
+        )
+        return INTERVAL_S * (max(proposals.values(), default=0) // limit)
 
     async def _check_purges_last(self) -> None:
         """Check that a restart of all nodes brings no purged key back."""
