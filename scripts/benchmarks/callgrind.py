@@ -16,12 +16,23 @@ import functools
 import operator
 import os
 import subprocess
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-_ON, _OFF, _DUMP = "_operator_call", "uncached_lru_cache_wrapper", "getppid"
+
+def _symbol(name: str) -> str:
+    """Return the symbol of one of CPython's static functions, which GCC's link-time optimization renames.
+
+    Callgrind needs the exact name. With a wildcard, or with both names, it ignores some of the options below.
+    """
+    renamed = f"{name}.lto_priv.0"
+    return renamed if renamed.encode() in Path(sys.executable).read_bytes() else name
+
+
+_ON, _OFF, _DUMP = _symbol("_operator_call"), _symbol("uncached_lru_cache_wrapper"), "getppid"
 
 
 class Profile(NamedTuple):
