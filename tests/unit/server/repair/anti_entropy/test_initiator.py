@@ -285,7 +285,8 @@ def test_damaged_row_is_not_sent_to_another_replica() -> None:
     world.restart(2)
     engine = world.hosts[2].engine
     key = world.row_key("k3")
-    engine.disk.rows[key] = engine.disk.rows[key][:-1] + b"?"
+    row = engine.disk.rows[key]
+    engine.disk.rows[key] = row[:-1] + bytes([row[-1] ^ 1])
     with pytest.raises(DamagedRow):
         list(world.hosts[2].node.background.trees.build_all())
 
