@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, Literal, TypedDict
 from msgspec import Meta
 
 PROTOCOL_VERSION: Final = 1
-VERSION: Final = 16
+VERSION: Final = 17
 """The feature version of this release. Every handshake has it."""
 MIN_VERSION: Final = 15
 """The feature version of the previous release. Nodes and clients refuse anything older in the handshake (R137)."""
