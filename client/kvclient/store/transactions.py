@@ -13,7 +13,8 @@ from kvclient.operation_ids import OperationId
 from kvclient.ops.locks.lease import Lease
 from kvclient.ops.requests.batch import unique_keys
 from kvclient.ops.transactions import txn_request
-from kvclient.ops.transactions.atomically import Transaction, TxnRetryLoop, note_write, note_writes
+from kvclient.ops.transactions.atomically import TxnRetryLoop, note_write, note_writes
+from kvclient.ops.transactions.handle import Transaction
 from kvclient.ops.transactions.transact import KeySteps
 from kvclient.ops.transactions.txn_lease import LeaseCondition
 from kvclient.ops.transactions.txn_steps import make_steps

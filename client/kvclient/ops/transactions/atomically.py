@@ -13,47 +13,37 @@
 from __future__ import annotations
 
 import asyncio
-import gc
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from types import FunctionType, ModuleType
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final
 
 from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, OutcomeUnknown
-from kvclient.handle import Other, StoreHandle
-from kvclient.item import Item, V, item_from_body
+from kvclient.item import Item
 from kvclient.ops.requests import read
-from kvclient.ops.requests.batch import each, unique_keys
+from kvclient.ops.requests.batch import each
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.transactions import transact
-from kvclient.ops.transactions.transact import KeySteps, Step
+from kvclient.ops.transactions.handle import MakeSteps, Run, Transaction, unwrap
+from kvclient.ops.transactions.transact import KeySteps
 from kvclient.ops.transactions.txn_lease import LeaseCondition
+from kvclient.ops.transactions.unrun import refuse_unrun
 from kvclient.ops.updates.update import RACE_PAUSE_S
-from kvclient.options import PutTtl
 from kvclient.recording import TransactionObserver
 from kvclient.state.key_turns import KeyTurns
 from kvclient.state.session import SessionVersions
-from kvclient.transaction import OPERATIONS_MAX, Delete, Operation, Put
+from kvclient.transaction import OPERATIONS_MAX
 from kvclient.wire.client_messages import (
-    CHECK_ABSENT,
-    CHECK_ETAG,
-    CHECK_NONE,
     CHECK_PRESENT,
     KEEP,
-    PUT,
-    PUT_KEEP_TTL,
     Get,
 )
-from kvclient.wire.values import NO_VERSION, body_is_absent, body_version
+from kvclient.wire.values import body_version
 
-Key = TypeVar("Key")
-MakeSteps = Callable[[Any, Sequence[Operation]], KeySteps]
-"""A function that converts a key (a string or `(store, key)`) and its transaction operations into `KeySteps`."""
-Read = Callable[[bytes], Awaitable[bytes]]
-_NO_STEP: Final[Step] = KEEP, CHECK_NONE, "", b"", 0
+__all__ = ["Transaction", "TxnRetryLoop", "enclosing", "note_write", "note_writes"]
+
 SELF_CONFLICTS_MAX: Final = 4
 """Number of consecutive tries in which a transaction function may invalidate its own reads before the call fails.
 
@@ -66,8 +56,6 @@ PAUSE_COMMITS: Final = 12
 
 Commits that fail also occupy the key, and take longer the more clients compete. The pause grows with them.
 """
-REFERENTS_MAX: Final = 1000
-"""Maximum number of objects to visit when checking whether a returned iterator refers to its transaction."""
 enclosing: Final[ContextVar[tuple[TxnRetryLoop, ...]]] = ContextVar("enclosing transactions", default=())
 """The `atomically` calls whose transaction functions are running in the current context, outermost first."""
 
@@ -87,185 +75,6 @@ def note_writes(context: ClientContext, parts: Iterable[KeySteps]) -> None:
         for part in parts:
             if any(step[0] != KEEP for step in part.steps):
                 note_write(context, part.name)
-
-
-class _Touched:
-    """A key that the transaction function has read, written, or both."""
-
-    __slots__ = ("body", "is_checked", "is_typed", "part")
-
-    def __init__(self, part: KeySteps, body: bytes | None = None) -> None:
-        self.part = part
-        """A `KeySteps` that holds the key's name and the transaction's last buffered write to the key, if any."""
-        self.body = body
-        """The encoded version and value that were read, or None if the key was not read."""
-        self.is_checked = False
-        """Whether the commit must validate that the key is unchanged since it was read."""
-        self.is_typed = False
-        """Whether the function has read the key through a model, which hides the fields that it does not know."""
-
-    @property
-    def item(self) -> Item | None:
-        """The item that the transaction function sees: its own write if there is one, otherwise the value read."""
-        written = self.part.last_write
-        if written is None:
-            return item_from_body(self.part.key, self.body or b"")
-        return Item(self.part.key, NO_VERSION, written.content, expires_ms=0, created_ms=0) if written.content else None
-
-    def write(self, part: KeySteps) -> None:
-        """Replace the buffered write. If the new one keeps the expiry, it keeps that of a buffered put."""
-        action, _, _, content, _ = part.steps[0]
-        if action == PUT_KEEP_TTL and (earlier := self.part.last_write) is not None and earlier.action == PUT:
-            steps = [(PUT, CHECK_NONE, "", content, earlier.ttl_ms)]
-            part = KeySteps(part.label, part.key, part.name, steps, part.present, part.w)
-        self.part = part
-
-    @property
-    def is_sent(self) -> bool:
-        """Whether the commit includes this key."""
-        return self.is_checked or bool(self.part.steps)
-
-    @property
-    def sent(self) -> KeySteps:
-        """The operation that the commit sends for this key: its buffered write, or only a check if it has none.
-
-        If the key was read with `check=True`, the operation requires that the key is unchanged.
-        """
-        action, check, etag, content, ttl_ms = self.part.steps[0] if self.part.steps else _NO_STEP
-        if self.is_checked:
-            read = item_from_body(self.part.key, self.body or b"")
-            check, etag = (CHECK_ABSENT, "") if read is None else (CHECK_ETAG, read.etag)
-        elif check == CHECK_PRESENT and self.body is not None and body_is_absent(self.body):
-            check = CHECK_NONE  # the function knows that it creates the key
-        part = self.part
-        return KeySteps(part.label, part.key, part.name, [(action, check, etag, content, ttl_ms)], part.present, part.w)
-
-
-class _Run(dict[bytes, _Touched]):
-    """The keys that one run of a transaction function has read or written, indexed by store-qualified key."""
-
-    is_over = False
-    overwritten: str | None = None
-    """A key that the function read, and then wrote through the client instead of the transaction."""
-
-
-class Transaction[V = Any]:
-    """The handle through which the function passed to `Store.atomically` reads and writes keys.
-
-    Writes are buffered, and committed after the function returns. Reads raise the same errors as a strong `get`; the
-    function should let them propagate.
-    """
-
-    def __init__(self, run: _Run, make_steps: MakeSteps, read: Read, store: str | StoreHandle | None = None) -> None:
-        self._run = run
-        self._make_steps = make_steps
-        self._read = read
-        self._store = store
-
-    def store(self, name: str | StoreHandle[Other]) -> Transaction[Other]:
-        """Return a view of this transaction that accesses another store.
-
-        Args:
-            name: The name of the other store, or a handle from `kv.store` of the same client. With a handle, the view
-                has its model or merge function, and its default `ttl`. With a name, it has only the client's defaults.
-
-        Returns:
-            A `Transaction` whose reads and writes are committed together with those of this one.
-        """
-        return Transaction(self._run, self._make_steps, self._read, name)
-
-    async def get(self, key: str, *, check: bool = True) -> Item[V] | None:
-        """Read `key` with strong consistency.
-
-        Repeated reads return the same item. If this transaction has written the key, the written value is returned,
-        without an ETag.
-
-        Args:
-            key: The key, 1 to 1,024 bytes in UTF-8.
-            check: If False, the commit does not validate this read, so other clients may change the key in the
-                meantime. This avoids contention on keys that are read often and changed rarely.
-
-        Returns:
-            The item, or None if the key does not exist.
-
-        Raises:
-            InvalidRequest: An argument is invalid, or the transaction has ended.
-            KvError: The read failed. Let the error propagate out of the transaction function.
-        """
-        part = self._part(key)
-        touched = self._run.get(part.name)
-        if touched is None:
-            read = _Touched(part, await self._read(part.name))
-            touched = self._run.setdefault(part.name, read)  # a concurrent read of the key may have finished first
-        touched.is_checked = touched.is_checked or (check and touched.body is not None)
-        touched.is_typed = touched.is_typed or part.carry_over is not None
-        item = touched.item
-        return item and part.present(item)  # the key may have been accessed through another handle before
-
-    @overload
-    async def get_many(self, keys: Iterable[str], *, check: bool = True) -> dict[str, Item[V] | None]: ...
-
-    @overload
-    async def get_many(self, keys: Iterable[Key], *, check: bool = True) -> dict[Key, Item | None]: ...
-
-    async def get_many(self, keys: Iterable[Any], *, check: bool = True) -> dict[Any, Item | None]:
-        """Read several keys concurrently, as `get` does.
-
-        Args:
-            keys: The keys to read.
-            check: If False, the commit does not validate these reads.
-
-        Returns:
-            For each key, its item, or None if the key does not exist.
-
-        Raises:
-            InvalidRequest: An argument is invalid, or the transaction has ended.
-            KvError: One of the reads failed. Let the error propagate out of the transaction function.
-        """
-        return _unwrap(await each(unique_keys(keys), partial(self.get, check=check)))
-
-    def put(self, key: str, value: V, *, ttl: PutTtl | None = None) -> None:
-        """Buffer a write of `value` to `key`, to be applied at commit.
-
-        If the transaction has read the key, the commit requires it to be unchanged. Otherwise the write is
-        unconditional. If it has read the key through a model, the stored fields that the model does not know are kept.
-
-        Args:
-            key: The key, 1 to 1,024 bytes in UTF-8.
-            value: `bytes` or a JSON-compatible value, or an instance of the store's model.
-            ttl: Seconds until the key expires, "never", or "keep" for the key's current expiry. None uses the store's
-                default. With "keep", the key must exist, unless the transaction has read it as absent. Otherwise
-                `atomically` raises `EtagMismatch`.
-
-        Raises:
-            InvalidRequest: An argument is invalid, or the transaction has ended.
-        """
-        self._write(key, Put(value, create=False, ttl=ttl))
-
-    def delete(self, key: str) -> None:
-        """Buffer a deletion of `key`, to be applied at commit. Deleting a missing key is not an error.
-
-        Args:
-            key: The key, 1 to 1,024 bytes in UTF-8.
-
-        Raises:
-            InvalidRequest: An argument is invalid, or the transaction has ended.
-        """
-        self._write(key, Delete())
-
-    def _write(self, key: str, operation: Operation) -> None:
-        part = self._part(key, operation)
-        touched = self._run.get(part.name) or _Touched(part)
-        if isinstance(operation, Put) and part.carry_over and touched.is_typed and (old := touched.item):
-            action, check, etag, content, ttl_ms = part.steps[0]
-            part.steps = [(action, check, etag, part.carry_over(old._content, content), ttl_ms)]
-        touched.write(part)
-        self._run[part.name] = touched
-
-    def _part(self, key: Any, *operations: Operation) -> KeySteps:
-        if self._run.is_over:
-            raise InvalidRequest("this transaction has ended: use it only while its function is running")
-        return self._make_steps(key if self._store is None else (self._store, key), operations)
 
 
 class TxnRetryLoop:
@@ -293,7 +102,7 @@ class TxnRetryLoop:
         self._is_nested = bool(enclosing.get())
         self._began_s = context.loop.time()
         context.pool.wake()  # an idle client would not notice a stall before the first request
-        self._run = _Run()
+        self._run = Run()
         self._reread: dict[bytes, bytes] = {}
         """The encoded values that the last validation read, by key. The retry uses them instead of reading again."""
         self._snapshot: dict[bytes, bytes] = {}
@@ -329,7 +138,7 @@ class TxnRetryLoop:
             )
         if self._conflicts and self._left_s() <= 0:
             raise self._deadline_error() from self._last_conflict
-        self._run = _Run()
+        self._run = Run()
         return Transaction(self._run, self._make_steps, self._read)
 
     def _check_lease(self) -> None:
@@ -352,26 +161,8 @@ class TxnRetryLoop:
             self._run.overwritten = touched.part.key
 
     def check_result(self, result: object, handle_type: type = Transaction) -> None:
-        """Raise InvalidRequest if the transaction function returned a coroutine or generator instead of running it.
-
-        `result` is rejected in these cases:
-
-        - It is a coroutine or generator that has the transaction in a local variable.
-        - It is any coroutine, and the function has accessed no key.
-        - It is an iterator that refers to the transaction indirectly, and the function has accessed no key.
-        """
-        if not isinstance(result, Coroutine | Iterator | AsyncIterator):
-            return
-        frames = (getattr(result, name, None) for name in ("cr_frame", "gi_frame", "ag_frame"))
-        uses_handle = any(isinstance(value, handle_type) for f in frames if f for value in f.f_locals.values())
-        if not uses_handle and (self._run or not (isinstance(result, Coroutine) or _refers_to(result, handle_type))):
-            return
-        if isinstance(result, Coroutine):
-            result.close()
-        raise InvalidRequest(
-            f"the transaction function returned a {type(result).__name__} object whose code has not run, so nothing"
-            " was written: do all reads and writes before the function returns, without `yield` or a missing `await`"
-        )
+        """Raise InvalidRequest if the transaction function returned a coroutine or generator instead of running it."""
+        refuse_unrun(result, handle_type, has_keys=bool(self._run))
 
     async def commit(self) -> bool:
         """Commit the function's writes, or only validate its reads if it wrote nothing.
@@ -449,14 +240,14 @@ class TxnRetryLoop:
         if self._conflicts >= OPTIMISTIC_PASSES and await self._read_locked(read):
             self._reread = dict(self._snapshot)
         else:
-            self._reread = _unwrap(await each(read, self._fetch))
+            self._reread = unwrap(await each(read, self._fetch))
         self._conflicts += self._reread != read
         return self._reread == read
 
     async def _are_reads_current(self) -> bool:
         """Return whether every key that the function read is still unchanged."""
         read = {name: touched.body for name, touched in self._run.items() if touched.is_checked}
-        return _unwrap(await each(read, self._fetch)) == read
+        return unwrap(await each(read, self._fetch)) == read
 
     async def _read_locked(self, read: dict[bytes, bytes | None]) -> bool:
         """Reread the keys of the dictionary `read` while they are locked on the nodes. Return True on success.
@@ -545,29 +336,3 @@ class TxnRetryLoop:
 
     def _left_s(self) -> float:
         return self._began_s + self._timeout_s - self._context.loop.time()
-
-
-def _refers_to(root: object, wanted: type) -> bool:
-    """Return whether `root` refers, even indirectly, to an instance of `wanted`.
-
-    The search skips global variables, and ends after `REFERENTS_MAX` objects.
-    """
-    found = [root]
-    for value in found:  # breadth first: the list grows during the loop
-        if type(value) is wanted:
-            return True
-        if isinstance(value, FunctionType):
-            found += [value.__closure__, value.__defaults__][: max(0, REFERENTS_MAX - len(found))]
-        elif not isinstance(value, type | ModuleType):
-            found += gc.get_referents(value)[: max(0, REFERENTS_MAX - len(found))]
-    return False
-
-
-def _unwrap[Key, Found](replies: dict[Key, Found | KvError]) -> dict[Key, Found]:
-    """Return the results of a batch of reads, or raise the first error among them."""
-    found: dict[Key, Found] = {}
-    for key, reply in replies.items():
-        if isinstance(reply, KvError):
-            raise reply
-        found[key] = reply
-    return found
