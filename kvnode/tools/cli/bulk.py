@@ -151,8 +151,9 @@ def backup(
     If no snapshot is possible, as during a membership change, the command waits for up to a minute, and then exits with
     code 4.
 
-    FILE is created or replaced only when the backup is complete. A symbolic link is followed. FILE may also be a pipe,
-    or "-" for stdout; that output is complete only if the exit code is 0.
+    FILE is created or replaced only when the backup is complete. If it holds the backup of another cluster, such as
+    the one before a loss of all disks, that backup is kept under a new name. A symbolic link is followed. FILE may also
+    be a pipe, or "-" for stdout; that output is complete only if the exit code is 0.
 
     The command requires a quorum, and a user with the permission "admin" or, for a snapshot only, "backup". The nodes
     export the time of the last complete backup as a metric.
@@ -185,13 +186,17 @@ def backup(
 
 def _write_point(source: Path, at: At | None, file: Path) -> Summary:
     from kvnode.tools.bulk.backup import archive
+    from kvnode.tools.bulk.backup.former_backup import FormerBackup
     from kvnode.tools.bulk.continuous import choice, reader
 
     with reader.opened(source) as opened:
         point = choice.select(opened, at)
         choice.check_stores(opened, point, None)
         with archive.writing(file, "backup") as output:
-            return opened.write_backup(point, output)
+            former = FormerBackup(file)
+            summary = opened.write_backup(point, output)
+            former.keep_unless_superseded(output, summary)
+            return summary
 
 
 @command(short_help="Restore a backup, or one store or prefix of it.")

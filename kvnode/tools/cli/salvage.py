@@ -28,7 +28,7 @@ PARTIAL = 5
     "file",
     required=True,
     type=click.Path(path_type=Path, dir_okay=False, readable=False),
-    help='The backup to write, or "-" for stdout.',
+    help='The backup to write, or "-" for stdout. An existing backup is kept under a new name.',
 )
 @json_option
 def salvage(directories: tuple[Path, ...], file: Path, as_json: bool) -> None:

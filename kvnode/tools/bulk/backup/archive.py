@@ -10,9 +10,11 @@ import gzip
 import hashlib
 import sys
 import zlib
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -141,6 +143,8 @@ class Summary(msgspec.Struct, omit_defaults=True):
     """The name of the cluster that the backup was taken from. Backups of releases before 0.7 have none."""
     majority: list[str] = msgspec.field(default_factory=list)
     """Only in the file: the stores with `w = "majority"`, whose `settings` there omit `w` (R257)."""
+    node_ids: list[int] = msgspec.field(default_factory=list)
+    """The ids by which `former_backup` recognizes the cluster. Salvaged backups and those before 0.14 have none."""
 
     @property
     def keys(self) -> int:
@@ -209,13 +213,15 @@ class Writer:
         snapshot_at: datetime | None = None,
         settings: dict[str, dict[str, Any]] | None = None,
         cluster: str = "",
+        node_ids: Iterable[int] = (),
     ) -> Summary:
         """Write the summary line, flush the compressor and return the summary.
 
         Raises ConfigError if there are so many stores that `check` would reject the backup.
         """
+        checksum = self._checksum.hexdigest()
         summary = Summary(
-            since, until, stores, self._checksum.hexdigest(), salvaged, snapshot_at, settings or {}, cluster
+            since, until, stores, checksum, salvaged, snapshot_at, settings or {}, cluster, node_ids=sorted(node_ids)
         )
         line = msgspec.json.encode({jsonl.END: _as_stored(summary)}) + b"\n"
         if len(line) > SUMMARY_BYTES_MAX:
@@ -257,6 +263,21 @@ def decompressed(file: IO[bytes]) -> IO[bytes]:
     head = file.read(len(GZIP_MAGIC))
     file.seek(0)
     return archive_limits.content(head, file)
+
+
+def unverified_summary(file: IO[bytes]) -> Summary | None:
+    """Return the summary of a backup without parsing its keys, or None if `file` does not start like a backup.
+
+    Raises ValueError if the backup is truncated or corrupt, and OSError if it cannot be read.
+    """
+    try:
+        content = decompressed(file)
+        if content.read(len(_UNPACKED_START)) != _UNPACKED_START:
+            return None
+        tail = deque(iter(partial(content.read, _SLICE_BYTES), b""), maxlen=SUMMARY_BYTES_MAX // _SLICE_BYTES + 2)
+    except (EOFError, gzip.BadGzipFile, zlib.error) as error:
+        raise ValueError("the file is truncated or corrupt") from error
+    return _parse_summary(b"".join(tail).rstrip().rpartition(b"\n")[2])
 
 
 @contextmanager
@@ -338,12 +359,17 @@ def _summary(pieces: Iterator[bytes], step: Step) -> Summary:
             size = 0
         last.append(piece)
         size += len(piece)
-    try:
-        summary = msgspec.json.decode(b"".join(last), type=dict[str, Summary])[jsonl.END]
-    except (msgspec.DecodeError, KeyError, RecursionError) as error:
-        raise ValueError("the summary line is missing or corrupt") from error
+    summary = _parse_summary(b"".join(last))
     if summary.sha256 != checksum.hexdigest():
         raise ValueError("SHA-256 checksum mismatch")
+    return summary
+
+
+def _parse_summary(line: bytes) -> Summary:
+    try:
+        summary = msgspec.json.decode(line, type=dict[str, Summary])[jsonl.END]
+    except (msgspec.DecodeError, KeyError, RecursionError) as error:
+        raise ValueError("the summary line is missing or corrupt") from error
     settings = summary.settings | {name: summary.settings.get(name, {}) | {"w": MAJORITY} for name in summary.majority}
     return msgspec.structs.replace(summary, settings=settings, majority=[])
 

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from kvclient import ConfigError, Kv
 from kvclient.internal import Partitions
+from kvnode.tools.bulk.continuous.layout import NODE_IDS
 from kvnode.tools.bulk.continuous.writer import Writer
-
-_NAME = "node_ids"
 
 
 class OtherCluster(ConfigError):
@@ -31,7 +30,7 @@ class Identity:
         found = cluster.node_ids
         where = ", ".join(str(link.address) for link in cluster.connections.values() if link.is_usable)
         newest = self._file.newest
-        if found and newest is not None and found.isdisjoint(self._file.recall(_NAME, list[int]) or ()):
+        if found and newest is not None and found.isdisjoint(self._file.recall(NODE_IDS, list[int]) or ()):
             own = newest.scope.cluster
             other = "another cluster of that name" if name == own else f"the cluster {name!r}"
             raise OtherCluster(
@@ -48,4 +47,4 @@ class Identity:
 
     def record(self, node_ids: list[int]) -> None:
         """Store the result of `check`, within the draft of a point of that cluster."""
-        self._file.remember(_NAME, node_ids)
+        self._file.remember(NODE_IDS, node_ids)

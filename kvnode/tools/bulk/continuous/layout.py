@@ -46,6 +46,8 @@ CREATE INDEX past_by_name ON past (name);
 CREATE TABLE slots (id INTEGER PRIMARY KEY, record BLOB NOT NULL);
 CREATE TABLE free_slots (size INTEGER NOT NULL, id INTEGER NOT NULL, PRIMARY KEY (size, id)) WITHOUT ROWID;
 """
+NODE_IDS = "node_ids"
+"""The name under which the table `remembered` has the ids of the cluster's nodes."""
 HASHES = 1 << 63
 """Hashes and their sums are taken modulo this number, because SQLite's integers are signed."""
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -18,6 +18,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import IO, NamedTuple
 
+import msgspec
+
 from kvclient import InvalidRequest, Item
 from kvnode.config import DEFAULT_STORE
 from kvnode.tools.admin import output
@@ -165,7 +167,19 @@ class Reader:
         settings = {name: table for name, table in scope.settings.items() if name in (*included, DEFAULT_STORE)}
         tallies = dict(sorted(tallies.items()))
         instant = at.instant
-        return writer.end(instant, instant, tallies, snapshot_at=instant, settings=settings, cluster=scope.cluster)
+        ids = self._node_ids()
+        return writer.end(
+            instant, instant, tallies, snapshot_at=instant, settings=settings, cluster=scope.cluster, node_ids=ids
+        )
+
+    def _node_ids(self) -> list[int]:
+        """Return the ids by which the follower recognizes its cluster. Damaged ids must not prevent a restore."""
+        query = "SELECT CAST(json AS BLOB) FROM remembered WHERE name = ?"
+        try:
+            row = self.db.execute(query, (layout.NODE_IDS,)).fetchone()
+            return [] if row is None else msgspec.json.decode(row[0], type=list[int])
+        except sqlite3.DatabaseError, msgspec.DecodeError, TypeError:
+            return []
 
     def versions(self, store: str, key: str) -> Iterator[KeyVersion]:
         """Yield the values that the kept points have for a key, oldest first. Between two, the key may be absent."""

@@ -32,6 +32,7 @@ from kvnode.server.storage.offline import OfflineRows
 from kvnode.tools.admin import output
 from kvnode.tools.bulk.backup import archive
 from kvnode.tools.bulk.backup.archive import Summary, Tally, Writer
+from kvnode.tools.bulk.backup.former_backup import FormerBackup
 from kvnode.tools.bulk.backup.replica_merge import Doubt, Survivors, Transactions, split_key
 from kvnode.tools.bulk.salvage import salvage_sources
 from kvnode.tools.bulk.salvage.coverage import Coverage, Members
@@ -142,7 +143,10 @@ def salvage(directories: Sequence[Path], path: Path) -> Salvaged:
         except OSError as error:
             raise ConfigError(f"cannot read the data directories: {error}") from error
         with archive.writing(path, "salvage") as file:
-            return _merge(nodes, members, outdated, tagged, file)
+            former = FormerBackup(path)
+            salvaged = _merge(nodes, members, outdated, tagged, file)
+            former.keep_unless_superseded(file, salvaged.summary)
+            return salvaged
 
 
 def _merge(

@@ -351,3 +351,12 @@ def test_a_later_write_of_the_client_does_not_prove_a_proposed_commit(is_chosen:
         for key, survivors in keys.items():
             step(key, survivors)
     assert [doubt.keys for doubt in transactions.doubts()] == lacking
+
+
+def test_a_salvage_keeps_the_backup_at_its_output(tmp_path: Path) -> None:
+    open_directory(tmp_path / "n1").close()
+    store_rows(tmp_path / "n1", {})
+    salvage([tmp_path / "n1"], tmp_path / "out.gz")
+    former = (tmp_path / "out.gz").read_bytes()
+    salvage([tmp_path / "n1"], tmp_path / "out.gz")
+    assert [kept.read_bytes() for kept in tmp_path.glob("out.kept-*.gz")] == [former]
