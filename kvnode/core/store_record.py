@@ -1,8 +1,8 @@
 """The store settings that the cluster has agreed on, and how edits to one node's file are merged in (R120, R122).
 
 The settings are plain tables, as in the cluster file: `{"sessions": {"ttl": 60, ...}, ...}`. Only `type`, `hash_tags`,
-`bytes_max`, `when_full` and `w` get special treatment, so a new setting needs no change here. `replicas`, `q1` and `q2`
-are stored in the ring instead.
+`bytes_max`, `when_full`, `w` and `r` get special treatment, so a new setting needs no change here. `replicas`, `q1` and
+`q2` are stored in the ring instead.
 
 The settings are part of each epoch, the cluster's numbered configuration (`core.membership`). `StoreRecord` also notes
 the epoch in which each setting last changed. The three-way merge needs that, because comparing values could not tell a
@@ -142,11 +142,19 @@ def except_stores(wanted: Tables, current: Tables, stores: Iterable[str]) -> Tab
     }
 
 
-def keeping_w_1(wanted: Tables, current: Tables) -> Tables:
-    """Return `wanted`, except that a store with `w = 1` in `current` does not get `w = "majority"` yet (R257)."""
+def keeping_r_1(wanted: Tables, current: Tables) -> Tables:
+    """Return `wanted`, except that a store with `r = 1` in `current` does not get `r = "majority"` yet (R257)."""
     return {
-        store: {**table, "w": 1} if table["w"] == MAJORITY and _setting(current, store, "w") == 1 else table
+        store: {**table, "r": 1} if table["r"] == MAJORITY and _setting(current, store, "r") == 1 else table
         for store, table in wanted.items()
+    }
+
+
+def with_classic_r(tables: Tables) -> Tables:
+    """Return `tables` with `r = 1` in each store that would have `r = "majority"` beside a number for `w` (R265)."""
+    return {
+        store: {**table, "r": 1} if table.get("r") == MAJORITY != table.get("w") else table
+        for store, table in tables.items()
     }
 
 
@@ -225,8 +233,8 @@ def merge(memory: FileMemory, file: Tables, current: Tables, changed_in: Changed
     def is_edit(store: str, key: str) -> bool:
         value = _setting(file, store, key)
         remembered = _setting(memory.tables, store, key)
-        # A file without `w` meant 1 to release 0.12. The new default must not replace what `apply` has set (R257).
-        if (key, remembered, value) == ("w", 1, MAJORITY):
+        # To an earlier release, a file without `w` or `r` meant 1. The default must not undo an `apply` (R257).
+        if (remembered, value) == (1, MAJORITY):
             in_effect = _setting(current, store, key)
             if in_effect != 1 and (store, key, in_effect) not in agreed:  # otherwise the file had that number
                 return False
@@ -242,7 +250,7 @@ def merge(memory: FileMemory, file: Tables, current: Tables, changed_in: Changed
             merged[store] = {**current[store], **{key: now for key, now in file[store].items() if is_edit(store, key)}}
         elif is_edit(store, DECLARED):
             merged[store] = file[store]
-    return merged
+    return with_classic_r(merged)
 
 
 def after_merge(

@@ -21,7 +21,7 @@ class Overrides:
     quorums: dict[str, tuple[int, int]] = field(default_factory=dict)
     """For each of `--replicas`, `-w` and `-r` that was given: the file's value at the start, and the option's.
 
-    A 0 stands for "majority", because release 0.12 accepts only numbers in the state file (R257).
+    A 0 stands for "majority".
     """
     stores: tuple[str, ...] = ()
     """The stores of `--store`."""

@@ -120,8 +120,13 @@ def with_new_defaults(directory: Path, copy: Config) -> Config:
         # Options are recorded only for a start with a file, so this also shows that the file at `origin` was used.
         if (state := statefile.load(directory)) and state.overrides.data_dir:
             requested = configuration.load(state.origin)
-            if "w" in state.overrides.quorums:  # the copy has the W of an option
-                requested = replace(requested, stores=copy.stores)
+            kept = {
+                key: getattr(copy.stores[configuration.DEFAULT_STORE], key)
+                for key in ("w", "r")
+                if key in state.overrides.quorums
+            }
+            stores = {name: replace(store, **kept) for name, store in requested.stores.items()}
+            requested = replace(requested, stores=stores)  # the copy has the W and R of the options
     return saved_config.with_new_defaults(directory / CONFIG_FILE, copy, requested)
 
 
@@ -191,7 +196,7 @@ def _with_last_w_and_r(stored: Config, before: Config | None, source: Path | Non
     # `before` was read from the saved copy. If that is also the file that differs, only the nodes know the old values.
     is_copy_intact = source is not None and not saved_config.is_saved_copy(source)
     last = before.stores if before and is_copy_intact else bootstrap.stored_settings(stored)
-    if before and last:  # a W of 1 may only be the former default (R257)
+    if before and last:  # a W or R of 1 may only be the former default (R257)
         last = saved_config.with_new_defaults(
             stored.data_dir / CONFIG_FILE, replace(before, stores=last), stored
         ).stores

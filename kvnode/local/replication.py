@@ -5,7 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any
 
+from kvclient.errors import ConfigError
+from kvclient.wire.stores import MAJORITY
 from kvnode.config import DEFAULT_STORE, Config, StoreConfig
+from kvnode.config.cluster import default_r
 from kvnode.config.schema import read_table
 
 
@@ -18,7 +21,7 @@ class Replication:
 
     replicas: int | None = None
     w: int | str | None = None
-    r: int | None = None
+    r: int | str | None = None
 
     def __post_init__(self) -> None:
         read_table(StoreConfig, self.given, "the option")
@@ -37,7 +40,8 @@ class Replication:
         """Return `config` with these values. The caller must validate the result.
 
         A value applies to the default store, and to each store that shares the value that it replaces. Configured
-        values are lowered as far as necessary: N to the number of nodes, and W and R to N.
+        values are lowered as far as necessary: N to the number of nodes, and W and R to N. R follows a change between a
+        number and "majority" for W, if it has its default. Raises ConfigError if R cannot be "majority".
         """
         default = config.stores[DEFAULT_STORE]
 
@@ -46,7 +50,12 @@ class Replication:
             replicas = given.get("replicas", min(store.replicas, len(config.nodes)))
             if replicas != store.replicas:
                 store = store.with_quorums(replicas, q1=0, q2=0)
-            return replace(store, w=given.get("w", store.w), r=given.get("r", store.r))
+            w = given.get("w", store.w)
+            has_default_r = store.r == default_r({"w": store.w})
+            r = given.get("r", default_r({"w": w}) if has_default_r else store.r)
+            if r == MAJORITY != w and store.name == DEFAULT_STORE:
+                raise ConfigError(f"-r majority needs -w majority, but W is {w}; give both, or a number for -r")
+            return replace(store, w=w, r=r)
 
         return replace(config, stores={name: changed(store) for name, store in config.stores.items()})
 

@@ -4,8 +4,8 @@ A copy that release 0.1 saved may be invalid today, for example if it has public
 The copy stays invalid, because users correct only their own cluster file. The copy must still be readable, because it
 records how the data was placed on the nodes.
 
-A copy states every setting. One that a release before 0.13 saved therefore has the defaults of that time, including
-`w = 1`, whether or not the user chose them. Only later copies begin with a comment.
+A copy states nearly every setting, so it has the defaults of the release that saved it, whether or not the user chose
+them: `w = 1` before release 0.13, and `r = 1` before 0.14. Its first line tells these releases apart.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from kvnode.local.statefile import CONFIG_FILE, LOCK_FILE, STATE_FILE
 from kvnode.util import files
 
 _QUORUM_KEYS = ("replicas", "q1", "q2")
-_HEADING = "# kvnode saved this copy of its settings, and overwrites it.\n"
+_HEADING = "# kvnode saved this copy of its settings, and overwrites it at each start.\n"
+"""Release 0.13 wrote another comment, and earlier releases wrote none."""
 _FORMER_LIMITS = {"commit_delay_s": 0.02, "registers_max": 65536, "register_bytes_max": 64 << 20}
 """The defaults of release 0.12 that have changed."""
 
@@ -35,22 +36,31 @@ def save(directory: Path, config: Config) -> None:
 
 
 def with_new_defaults(path: Path, copy: Config, requested: Config) -> Config:
-    """Return the `copy` from `path` with today's defaults, if a release before 0.13 saved it (R257).
+    """Return the `copy` from `path` with today's defaults, if an earlier release saved it (R257).
 
     `requested` has what the user is known to have chosen, in a file or an option. That is kept.
     """
-    if read_text(path).startswith("#"):
+    text = read_text(path)
+    if text.startswith(_HEADING):
         return copy
+    if not text.startswith("#"):
+        outdated = [name for name, former in _FORMER_LIMITS.items() if getattr(copy.limits, name) == former]
+        limits = replace(copy.limits, **{name: getattr(requested.limits, name) for name in outdated})
+        copy = replace(_with_majority("w", copy, requested), limits=limits)
+    return _with_majority("r", copy, requested)
+
+
+def _with_majority(key: str, copy: Config, requested: Config) -> Config:
+    """Return `copy` with "majority" in place of the former default of `key`, unless `requested` has a number."""
 
     def switched(store: StoreConfig) -> StoreConfig:
         written = requested.stores.get(store.name, requested.stores[configuration.DEFAULT_STORE])
         # Only a file can give one store a 1 beside a larger default.
-        is_former_default = store.w == copy.stores[configuration.DEFAULT_STORE].w == 1
-        return replace(store, w=MAJORITY) if is_former_default and written.w == MAJORITY else store
+        is_former_default = getattr(store, key) == getattr(copy.stores[configuration.DEFAULT_STORE], key) == 1
+        changed: dict[str, Any] = {key: MAJORITY} if is_former_default and getattr(written, key) == MAJORITY else {}
+        return replace(store, **changed)
 
-    outdated = [name for name, former in _FORMER_LIMITS.items() if getattr(copy.limits, name) == former]
-    limits = replace(copy.limits, **{name: getattr(requested.limits, name) for name in outdated})
-    return replace(copy, stores={name: switched(store) for name, store in copy.stores.items()}, limits=limits)
+    return replace(copy, stores={name: switched(store) for name, store in copy.stores.items()})
 
 
 def is_saved_copy(path: Path) -> bool:

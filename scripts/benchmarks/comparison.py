@@ -14,7 +14,7 @@ then take turns. Each turn begins when the store's files are in the page cache a
 the latency of one caller's reads and writes, each for a third of `--seconds`, and then the workloads. A and F, in
 which half of the calls write, need a long `--write-seconds` to include deferred work such as compactions.
 
-    scripts/compare.py --ycsb A E --only kvnode-default postgres
+    scripts/compare.py --ycsb A E --only kvnode-eventual postgres
     scripts/compare.py --many-keys list-10 txn-3
     scripts/compare.py --json > figures.json
     scripts/compare.py --figures figures.json --svg docs/pictures/comparison.svg --page docs/explanation/performance.md

@@ -9,7 +9,7 @@ left out only if no selected measure needs that cluster. --only selects among th
   backup, default-backup    `kvnode backup` with --pace 100, and with its default.
   rebuild, join             `kvnode replace` for a node that lost its disk, and `kvnode join` for a fourth node.
   restart                   A node after SIGKILL, with a log to replay.
-  requests                  Strong and default gets and puts of random keys, in a closed loop.
+  requests                  Strong and eventual gets and puts of random keys, in a closed loop.
   loaded-backup, loaded-rebuild, anti-entropy
                             A default backup, a rebuild and `kvnode repair`, beside an open loop of strong gets and
                             puts at a quarter of the rate that the cluster sustains.
@@ -368,7 +368,7 @@ class Run:
         kv, put = cluster.kv, partial(cluster.kv.put, value=self._value)
         calls: dict[str, Callable[[str], Awaitable[object]]] = {
             "Strong gets": partial(kv.get, consistency="strong"),
-            "Default gets": kv.get,
+            "Eventual gets": partial(kv.get, consistency="eventual"),
             "Strong puts": partial(put, consistency="strong"),
             "Puts with w=1": partial(put, w=1),
         }

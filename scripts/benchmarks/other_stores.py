@@ -431,8 +431,8 @@ _NATS = {
 }
 
 PEERS: Mapping[str, Peer] = {
-    "kvnode-default": Peer(
-        "kvnode, default", "synced on 2 of 3", "one replica's value", partial(kvnode, consistency="eventual")
+    "kvnode-eventual": Peer(
+        "kvnode, eventual reads", "synced on 2 of 3", "one replica's value", partial(kvnode, consistency="eventual")
     ),
     "kvnode": Peer("kvnode, strong", "synced on 2 of 3", "the latest value", kvnode),
     "kvnode-w1": Peer(

@@ -145,7 +145,7 @@ class _Etcd(_CompareAndSwap):
 
 
 TABLES: Mapping[str, Callable[[Calls], Table]] = {
-    "kvnode-default": partial(KvnodeTable, may_be_stale=True),
+    "kvnode-eventual": partial(KvnodeTable, may_be_stale=True),
     "kvnode": KvnodeTable,
     "kvnode-w1": partial(KvnodeTable, may_be_stale=True),
     "postgres": _Postgres,

@@ -11,10 +11,11 @@ from kvnode.testing.checker.history import Recorder
 from kvnode.testing.checker.operation import Function, Mode, Operation, Value
 from scripts.harness.majority_writes import in_majority_store
 
-Level = Literal["default", "once", "any", "two", "all", "quorum", "session", "strong"]
+Level = Literal["default", "eventual", "once", "any", "two", "all", "quorum", "session", "strong"]
 """The level of a call. "once" means without retries; "any", "two" and "all" give W or R.
 
-In a store with `w = "majority"`, "once" also passes `w=1`, so that eventual writes meet the default ones.
+In a store with `w = "majority"`, "once" also passes `w=1`, so that eventual writes meet the default ones. Such
+a store must have the default `r` too.
 """
 _MODES: Final[dict[Level, Mode]] = {"quorum": "quorum", "strong": "strong"}
 
@@ -42,6 +43,7 @@ class CallLog(Recorder):
         self.failures: list[Failure] = []
         self.options: dict[Level, dict[str, Any]] = {
             "default": {},
+            "eventual": {"consistency": "eventual"},
             "once": {"exactly_once": False, "w": 1} if w_is_majority else {"exactly_once": False},
             "any": {"w": "any"},
             "two": {"r": 2, "w": 2},
@@ -72,6 +74,8 @@ class CallLog(Recorder):
         copies = fields.pop("copies", 0 if w == "any" else w)
         if self.w_is_majority and f in ("write", "delete") and "mode" not in fields:
             mode, copies = in_majority_store(mode, copies, self.replicas)
+        if self.w_is_majority and f in ("read", "exists") and level == "default":
+            mode = "strong"  # R265
         fields = {"mode": mode, "copies": copies} | fields
         indexes = [self.invoke(client, f, key, value, **fields) for key, value in values.items()]
         try:

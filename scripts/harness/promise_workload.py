@@ -64,7 +64,7 @@ TTLS_S: Final = (0.0, 0.0, 0.0, *SHORT_TTLS_S, 3.0, 30 * 86_400.0)
 WRITE_LEVELS: Final[tuple[Level, ...]] = (
     "default", "default", "default", "default", "once", "any", "two", "all", "quorum", "session", "strong", "strong",
 )  # fmt: skip
-READ_LEVELS: Final[tuple[Level, ...]] = ("default", "default", "default", "default", "quorum", "session", "strong")
+READ_LEVELS: Final[tuple[Level, ...]] = ("default", "default", "eventual", "eventual", "quorum", "session", "strong")
 RENEWED_TTL_S: Final = 1.3
 """The TTL in the pattern "renew". The purge first looks at a key after a second."""
 HANDED_OVER_MAX: Final = 64

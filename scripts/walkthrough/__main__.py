@@ -148,7 +148,7 @@ async def import_and_kill(demo: Demo) -> None:
     expect(in_the_middle, "the import finished before the node had exited")
     expect(code == 0, f"kvnode import exited with code {code}")
     took = time.monotonic() - started
-    await read_back(demo, "eventual")
+    await read_back(demo)
     demo.prove(
         "import with a node killed",
         "a write needs two of three nodes, so one failure blocks no client; default reads also see every record",
@@ -186,14 +186,17 @@ async def restart(demo: Demo) -> None:
     )
 
 
-async def read_back(demo: Demo, consistency: Consistency) -> int:
+async def read_back(demo: Demo, consistency: Consistency | None = None) -> int:
     """Read every record with a new client, compare it with its source, and return the number of records."""
     async with kvclient.connect(demo.addresses) as kv:
         items = await kv.get_many(demo.records, consistency=consistency, timeout=30)
     wrong = [
         key for key, item in items.items() if not isinstance(item, kvclient.Item) or item.value != demo.records[key]
     ]
-    expect(not wrong, f"{len(wrong)} records are missing or differ ({consistency} reads), for example {wrong[:3]}")
+    expect(
+        not wrong,
+        f"{len(wrong)} records are missing or differ ({consistency or 'default'} reads), for example {wrong[:3]}",
+    )
     return len(items)
 
 
@@ -353,14 +356,14 @@ async def two_dead(demo: Demo) -> None:
             f"{type(refusal).__name__}, not applied, after {took * 1000:.0f} ms",
         )
 
-        demo.begin("what one node of three can do", "default reads, and writes that ask for one copy with w=1")
+        demo.begin("what one node of three can do", "eventual reads, and writes that ask for one copy with w=1")
         count = await read_back(demo, "eventual")
         await kv.put("one copy", "written with one node", w=1)
-        item = await kv.get("one copy")
+        item = await kv.get("one copy", r=1)
         expect(item is not None and item.value == "written with one node", f"the read returned {item!r}")
     demo.prove(
         "reads and w=1 with one node",
-        "a default read needs one replica; so does a write with w=1, which would be lost with that disk",
+        "an eventual read needs one replica; so does a write with w=1, which would be lost with that disk",
         f"{count:,} records read from {alive} alone, and one key written to it",
     )
 

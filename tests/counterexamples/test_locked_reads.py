@@ -1,4 +1,4 @@
-"""A lock's holder reads what the previous holder has written, also with default reads (R261)."""
+"""A lock's holder reads what the previous holder has written, also if its client reads one replica (R261)."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ async def set_isolated(world: SimWorld, name: str, *, is_isolated: bool) -> None
 async def the_next_holder_reads_a_write_that_one_replica_has_missed(world: SimWorld) -> None:
     # The first holder writes while the key's first replica is cut off, so only the other two have the value.
     # Then that replica returns, but no hint or repair reaches it.
-    # The next holder is another client, whose default read would ask only that replica.
+    # The next holder is another client, whose `w=1` would let a read ask only that replica.
     lagging = world.owners(b"default\0stock")[0].name
     await set_isolated(world, lagging, is_isolated=True)
     async with kvclient.connect(world.addresses) as first, first.lock("locks/stock", ttl=60):
         await first.put("stock", 9)
     await set_isolated(world, lagging, is_isolated=False)
-    async with kvclient.connect(world.addresses) as second, second.lock("locks/stock", ttl=60):
+    async with kvclient.connect(world.addresses, w=1) as second, second.lock("locks/stock", ttl=60):
         item = await second.get("stock")
     claim(item and item.value == 9, "the holder's read is stale")
 

@@ -94,7 +94,7 @@ def removal_beside_a_proposal(first_sequence: int) -> Call:
     world, name = World(3, 0, merging=("set",)), name_of("k", "set")
     now_ms, number = world.now_ms(0), first_sequence + 1
     catch(world, m.Commits)
-    fields = SERIES, number, 1, number, now_ms, now_ms + 5000, m.PUT, m.CHECK_NONE, "", b'\1["x"]', 0, 3
+    fields = SERIES, number, 1, number, now_ms, now_ms + 5000, m.PUT, m.CHECK_NONE, "", b'\1["x"]', 0, 2
     world.request(0, m.Mutate, name, *fields)
     world.run(0.03)
     return world.request(1, m.Merge, name, 1, 5000, m.REMOVE, b'\1["x"]', 0, b"", is_convertible=True)
@@ -179,7 +179,7 @@ def test_a_write_that_follows_a_strong_one_does_not_wait_for_a_converted_one() -
 
 def test_a_converted_write_is_in_doubt_until_enough_replicas_show_it() -> None:
     world, a, _b, _c = trio(old=b"old")
-    catch(world, m.Commits)
+    catch(world, m.SyncCommit)
     assert finished(world, converted_put(world, a, w=3)).outcome == "unknown"
 
 

@@ -84,6 +84,8 @@ def test_only_stores_that_differ_from_the_default_store_are_named():
         "store 'a': N=3, W=3, R=1: 0 nodes may be down for writes, 2 for reads, 1 for strong calls",
         "stores 'default', 'a', 'b' can lose an acknowledged write: to prevent that, remove the number for w, so that"
         ' it is "majority"',
+        "stores 'default', 'b' can return stale values: to prevent that, remove any number for w and r, and any"
+        ' consistency = "eventual"',
     ]
 
 

@@ -139,10 +139,11 @@ def test_without_a_majority_a_default_write_fails_promptly_and_names_w_1():
             assert "in the call" not in str(failure.value)  # such a put can lose to the key's earlier default put
             assert failure.value.outcome == "not applied"
             assert sim.now - began < 0.5
-        assert await values(one, ["k"]) == ["old"]
+        alone = one.store("default", r=1)
+        assert await values(alone, ["k"]) == ["old"]
         await one.put("k", "new", w=1)
         await one.store("cache").put("k", "new")
-        assert await values(one, ["k"]) == await values(one.store("cache"), ["k"]) == ["new"]
+        assert await values(alone, ["k"]) == await values(one.store("cache"), ["k"]) == ["new"]
 
     simulate(scenario)
 
@@ -182,7 +183,7 @@ def test_the_error_of_a_call_that_is_strong_anyway_does_not_name_w_1():
     simulate(scenario)
 
 
-def test_with_two_replicas_reads_go_on_after_a_write_was_left_undecided():
+def test_with_two_replicas_eventual_reads_go_on_after_a_write_was_left_undecided():
     async def scenario(sim, one, two):
         await one.put_many(dict.fromkeys(KEYS, "old"), raise_errors=True)
         sim.faults.pause("n2")
@@ -191,7 +192,7 @@ def test_with_two_replicas_reads_go_on_after_a_write_was_left_undecided():
         assert await values(one) == ["old"] * len(KEYS)
         assert [item.value async for item in one.scan()] == ["old"] * len(KEYS)
 
-    simulate(scenario, nodes=2)
+    simulate(scenario, nodes=2, r=1)
 
 
 @pytest.mark.slow

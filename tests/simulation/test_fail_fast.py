@@ -79,7 +79,7 @@ async def test_one_reachable_node_keeps_calls_from_failing_fast(world):
         world.crash(0)
         world.pause(1)
         await asyncio.sleep(30)
-        assert await kv.get("k") is None
+        assert await kv.get("k", r=1) is None
 
 
 @inside(serving)

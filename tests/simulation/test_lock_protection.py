@@ -71,7 +71,7 @@ def test_a_dropped_key_lasts_one_ttl_from_then_and_causes_one_warning(lazy, call
         await asyncio.sleep(SPARE_S)
         assert not await other.exists("job")
         locks = (await kv._real() if lazy else kv)._context.locks
-        assert (locks.leases, locks.held, locks.claims, locks.owned, locks.queues) == ({}, {}, {}, set(), {})
+        assert (locks.leases, locks.held, locks.owned, locks.queues) == ({}, {}, set(), {})
 
     play(scenario, lazy)
     assert ["'job'" in message for message in drops(caplog)] == [True]

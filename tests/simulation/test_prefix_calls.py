@@ -101,7 +101,7 @@ def test_scans_of_typed_and_crdt_stores_see_the_clients_own_transaction():
         await sets.transact(dict.fromkeys(KEYS[:15], Delete()))
         assert [await sets.count(), await sets.delete_prefix("k"), await sets.delete_prefix("k")] == [5, 5, 0]
 
-    run(scenario)
+    run(scenario, consistency="eventual")
 
 
 async def scan_after_writes_to_a_cut_off_node(kv, sim):
@@ -113,7 +113,7 @@ async def scan_after_writes_to_a_cut_off_node(kv, sim):
 
 
 def test_a_scan_returns_no_value_that_the_client_has_overwritten():
-    run(scan_after_writes_to_a_cut_off_node)
+    run(scan_after_writes_to_a_cut_off_node, consistency="eventual")
 
 
 async def delete_after_writes_to_a_cut_off_node(kv, sim, level="strong", by_another_client=False):

@@ -48,7 +48,7 @@ def test_without_a_zone_requests_go_to_the_primary():
     deployment = Deployment(RTT_S)
 
     async def work(kv):
-        assert [await trips(kv.get(key)) for key in KEYS] == [
+        assert [await trips(kv.get(key, r=1)) for key in KEYS] == [
             int((await kv.explain(key))["preference"][0] != "a0") for key in KEYS
         ]
 
@@ -74,11 +74,11 @@ def test_a_client_leaves_its_zone_while_the_local_replica_is_down_and_reads_its_
         await kv.put("k", 1, w=2)
         await world.stop(0)
         await kv.put("k", 2)
-        assert (await kv.get("k")).value == 2
+        assert (await kv.get("k", r=1)).value == 2
         world.start(0)
         await asyncio.sleep(8)
-        assert (await kv.get("k")).value == 2  # the restarted node first recovers the key (R65)
-        assert await trips(kv.get("k")) == 0
+        assert (await kv.get("k", r=1)).value == 2  # the restarted node first recovers the key (R65)
+        assert await trips(kv.get("k", r=1)) == 0
 
     in_zone_a(work)
 
@@ -121,9 +121,9 @@ def test_a_client_returns_to_its_zone_after_the_contention():
 
     async def stay(kv):
         await compete(kv)
-        assert {await trips(kv.get(key)) for key in KEYS[:6]} == {0, 1}
+        assert {await trips(kv.get(key, r=1)) for key in KEYS[:6]} == {0, 1}
         await asyncio.sleep(11)
-        assert {await trips(kv.get(key)) for key in KEYS[:6]} == {0}
+        assert {await trips(kv.get(key, r=1)) for key in KEYS[:6]} == {0}
 
     async def main():
         await asyncio.gather(deployment.client("a-client", stay), deployment.client("b-client", compete))
@@ -143,7 +143,7 @@ def test_the_argument_overrides_the_url_and_that_the_variable(monkeypatch, query
     async def work(world, _):
         async with kvclient.connect(f"kvnode://{world.addresses}{query}", **options) as kv:
             await asyncio.gather(*map(kv.get, KEYS))
-        assert world.host(node).node.stats()["ops"]["eventual get"] == len(KEYS)
+        assert world.host(node).node.stats()["ops"]["strong get"] == len(KEYS)
 
     in_zone_a(work)
 

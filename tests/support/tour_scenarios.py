@@ -98,7 +98,7 @@ def strong_get_after_eventual_put() -> RecordedWorld:
     world = cluster(b"red", store=DYNAMO)
     world.note('The key holds "red" from a strong put. A client puts "green" with W = 1.')
     eventual_put(world, b"green")
-    world.note("A default get asks one replica.")
+    world.note("An eventual get asks one replica.")
     assert world.read(KEY, N2, strong=False) == b"green"
     world.note("A strong get follows.")
     assert world.read(KEY, N1) == b"green"
@@ -137,7 +137,7 @@ def read_repair() -> RecordedWorld:
     loss.stop()
     world.note('n2 holds "red", and has missed the quorum put of "green". A client reads with r=2.')
     assert world.read(KEY, N1, strong=False, r=2) == b"green"
-    world.note("A default get at n2 now finds the new value.")
+    world.note("An eventual get at n2 now finds the new value.")
     assert world.read(KEY, N2, strong=False) == b"green"
     return world
 
@@ -179,7 +179,7 @@ def hinted_handoff() -> RecordedWorld:
         settle(world)
         world.note("n3 is connected again.")
     settle(world, 0.5)
-    world.note("A default get at n3 finds the value.")
+    world.note("An eventual get at n3 finds the value.")
     assert world.read(KEY, N3, strong=False) == b"green"
     return world
 
@@ -201,7 +201,7 @@ def anti_entropy() -> RecordedWorld:
     world.note('n3 has missed "red", and no hint exists. n1 starts anti-entropy.')
     world.hosts[N1].node.background.anti_entropy.repair("")
     settle(world, 2.0)
-    world.note("A default get at n3 finds the value.")
+    world.note("An eventual get at n3 finds the value.")
     assert world.read(KEY, N3, strong=False) == b"red"
     return world
 

@@ -106,7 +106,7 @@ class StoreBase(StoreHandle[V], GuessedMethods):
         """Return the parameters of a scan or count with this argument. A prefix watch passes its own parameters."""
         self._defaults.follow_settings()
         plans = self._defaults.read_plans()
-        return complete if isinstance(complete, ReadPlan) else plan_listing(plans.level(), plans.read, complete)
+        return complete if isinstance(complete, ReadPlan) else plan_listing(plans.read_level, plans.read, complete)
 
     def _is_strong(self, operation: str, options: Mapping[str, Any]) -> bool:
         """Return whether the method `operation` is strong with the keyword arguments `options`."""
@@ -120,12 +120,15 @@ class StoreBase(StoreHandle[V], GuessedMethods):
     def _level(self, operation: str, options: Mapping[str, Any]) -> str:
         """Return the consistency level of a call, which its tracing span records. Raises InvalidRequest."""
         self._defaults.follow_settings()
+        plans = self._defaults.plans
         if CALLS[operation].quorum is Quorum.LISTING:
             plan = self._listing(options.get("complete"))
-            return "complete" if plan.strong else "eventual" if plan == ONE_REPLICA else self._defaults.plans.level()
+            return "complete" if plan.strong else "eventual" if plan == ONE_REPLICA else plans.read_level
         if self._is_strong(operation, options):
             return "strong"
-        return self._defaults.plans.level(options.get("consistency"))
+        if not CALLS[operation].writes and self._defaults.read_plan(operation, options).is_implied:
+            return plans.read_level
+        return plans.level(options.get("consistency"))
 
     def _span(self, operation: str, key: str | None = None, **options: object) -> AbstractContextManager[None]:
         """Return a context manager that traces `operation` in a span, or does nothing if tracing is off.

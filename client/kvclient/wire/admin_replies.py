@@ -116,7 +116,7 @@ class ChangeReply(TypedDict, total=False):
     has_record: bool
     store_changes: list[SettingChange]
     is_postponed: bool
-    """Whether some store keeps `w = 1` instead of getting `w = "majority"` until every node supports that (R257)."""
+    """Whether some store keeps `r = 1` instead of getting `r = "majority"` until every node supports that (R257)."""
 
     # A refusal
     refused: str

@@ -13,9 +13,9 @@ from msgspec import Meta
 PROTOCOL_VERSION: Final = 1
 VERSION: Final = 17
 """The feature version of this release. Every handshake has it."""
-MIN_VERSION: Final = 15
+MIN_VERSION: Final = 16
 """The feature version of the previous release. Nodes and clients refuse anything older in the handshake (R137)."""
-MIN_RELEASE: Final = "0.12"
+MIN_RELEASE: Final = "0.13"
 """The release that has `MIN_VERSION`, for messages."""
 
 PURPOSE_EXTRA: Final = "extra"
@@ -135,9 +135,7 @@ FOR_CLIENT: Final = (
 
 def is_too_old(greeting: Greeting) -> bool:
     """Return whether a handshake comes from a release before the previous one (R137)."""
-    # The first releases send no version. Neither do the admin commands of 0.12, whose age is therefore unknown.
-    unstated = MIN_VERSION if greeting.get("purpose") == PURPOSE_OPERATOR else 0
-    return greeting.get("version", unstated) < MIN_VERSION
+    return greeting.get("version", 0) < MIN_VERSION
 
 
 def missing(fields: Mapping[str, object], required: Iterable[str]) -> str:

@@ -280,8 +280,8 @@ class Api:
     async def _list(self, request: Request, store: StateStore, key: str) -> HttpResponse:
         query = request.query
         options = request.options()
-        if options.get_consistency(options.metadata) not in (None, "eventual"):
-            raise errors.malformed("key listings have the consistency of their store: omit the consistency option")
+        if consistency := options.get_consistency(options.metadata):
+            store = store.with_consistency(consistency)
         limit = query.get("page_limit", "")
         if limit and not (limit.isascii() and limit.isdecimal() and len(limit) < 10):
             raise errors.malformed(f"page_limit must be a positive integer, not {limit!r:.80}")
@@ -376,7 +376,7 @@ class Api:
     def _outbound(self) -> HttpResponse:
         """Handle Dapr's health check `healthz/outbound`, which succeeds even if the cluster has no quorum.
 
-        Every new SDK client waits for this check, including clients whose default reads need no quorum.
+        Every new SDK client waits for this check, including clients whose eventual reads need no quorum.
         """
         if self._quorums is None:
             text = f"dapr outbound is not ready: {_NOT_SERVING}"

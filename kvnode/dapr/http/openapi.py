@@ -154,7 +154,7 @@ def _state_paths(store: Json) -> Json:
         ),
         _parameter("query", "page_token", {"type": "string", "description": "The previous page's `next_page_token`"}),
     ]
-    listing = _operation("List keys at the store's consistency level", page, {}, 400, 500, 503)
+    listing = _operation("List keys", [*page, consistency], {}, 400, 500, 503)
     listing["responses"]["200"] = _json_response("A page of keys", _PAGE)
     get = _operation("Get a value", [consistency, session, siblings], {204: "The key does not exist"}, 400, 500, 503)
     get["responses"]["200"] = {

@@ -29,7 +29,7 @@ import msgpack  # type: ignore[import-untyped]
 from kvclient.errors import ConfigError
 from kvclient.wire.admin_replies import ChangeReply, SettingChange
 from kvclient.wire.lock_keys import TOKENS
-from kvclient.wire.stores import MAJORITY, MAJORITY_VERSION
+from kvclient.wire.stores import MAJORITY, R_MAJORITY_VERSION
 from kvnode.config import DEFAULT_STORE, Limits, store_tables
 from kvnode.core import membership, store_record
 from kvnode.core.membership import ChangeRejected, Epoch, OutdatedPlan
@@ -205,7 +205,7 @@ class StoreChanges:
         try:
             membership.check_planned_for(before, change.options >> m.CHANGE_IF_EPOCH_SHIFT)
             requested = self._parse(change.ring)
-            if isinstance(link := request.link, SocketLink) and link.greeting.get("version", 0) < MAJORITY_VERSION:
+            if isinstance(link := request.link, SocketLink) and link.greeting.get("version", 0) < R_MAJORITY_VERSION:
                 requested = self._keeping_majority(requested)
             wanted = self.without_postponed_majority(requested)
             stats["is_postponed"] = wanted != requested
@@ -231,16 +231,13 @@ class StoreChanges:
         request.reply(m.Result(request.number, stats))
 
     def _keeping_majority(self, tables: Tables) -> Tables:
-        """Return the `tables` of a command of release 0.12, which cannot express `w = "majority"` (R257).
-
-        Such a command sends 1 for a file without `w`, and the size of the majority for settings that it has read.
-        """
+        """Return the `tables` of a command of release 0.13, which sends 1 in place of `r = "majority"` (R257)."""
         kept = dict(tables)
         for name, table in tables.items():
             store = self._view.stores.get(name, self._view.stores[DEFAULT_STORE])
-            if store.w == MAJORITY and table["w"] in (1, store.write_copies):
-                kept[name] = {**table, "w": MAJORITY}
-        return kept
+            if store.r == MAJORITY and table["r"] == 1:
+                kept[name] = {**table, "r": MAJORITY}
+        return store_record.with_classic_r(kept)
 
     def _parse(self, packed: bytes) -> Tables:
         try:
@@ -255,12 +252,13 @@ class StoreChanges:
 
     @property
     def awaited_upgrades(self) -> list[str]:
-        """The nodes that have last run a release without `w = "majority"`."""
-        return [name for name in self._identities.older_than(MAJORITY_VERSION) if self._identities.last_version(name)]
+        """The nodes that have last run a release without `r = "majority"`."""
+        older = self._identities.older_than(R_MAJORITY_VERSION)
+        return [name for name in older if self._identities.last_version(name)]
 
     def without_postponed_majority(self, wanted: Tables) -> Tables:
-        """Return `wanted`, except that the stores with `w = 1` keep it until the last node is upgraded (R257)."""
-        held_back = store_record.keeping_w_1(wanted, self._view.store_tables)
+        """Return `wanted`, except that the stores with `r = 1` keep it until the last node is upgraded (R257)."""
+        held_back = store_record.keeping_r_1(wanted, self._view.store_tables)
         return held_back if held_back != wanted and self.awaited_upgrades else wanted
 
     def decide(self, rpc: Rpc, wanted: Tables, *, is_forced: bool, is_dry: bool = False) -> Waiting[list[Change]]:

@@ -101,7 +101,7 @@ class StoreFile:
         It becomes None once the cluster has accepted or refused the edits in them.
         """
         self._postponed: Tables | None = None
-        """The settings of the latest start or reload, while their `w = "majority"` waits for an upgrade (R257)."""
+        """The settings of the latest start or reload, while their `r = "majority"` waits for an upgrade (R257)."""
         self._on_disk: Tables = {}
         self._refused: dict[str, str] = {}
         """The reason for each store whose edit was refused."""
@@ -123,7 +123,7 @@ class StoreFile:
         self._postponed = None if self._loaded == file else file
         if self._postponed is not None:
             nodes = " and ".join(self._changes.awaited_upgrades)
-            _log.info("the stores for which the cluster file states no w keep w = 1 until the upgrade of %s", nodes)
+            _log.info("the stores for which the cluster file states no r keep r = 1 until the upgrade of %s", nodes)
         self._refused = {}
         self._obstacle = ""
         self._next_s = 0.0
@@ -182,8 +182,8 @@ class StoreFile:
 
     def _resume_after_upgrade(self) -> None:
         if self._postponed is not None and not self._changes.awaited_upgrades:
-            # The operator may have added `w = 1` to the file since it was loaded.
-            self._begin_merge(store_record.keeping_w_1(self._postponed, self._on_disk))
+            # The operator may have added `r = 1` to the file since it was loaded.
+            self._begin_merge(store_record.keeping_r_1(self._postponed, self._on_disk))
 
     def _wanted(self) -> Tables:
         """Return the store settings in use, with the cluster file's pending edits applied.

@@ -12,6 +12,7 @@ from kvnode.tools.admin.output import duration, size
 _LEVELS: Final = ("eventual", "quorum", "strong")
 _SWITCHES: Final = {
     ("w", MAJORITY): "needs a majority of its replicas for a default write",
+    ("r", MAJORITY): "needs a majority of its replicas for a default read, which is then never stale",
     ("mix", "allow"): "accepts eventual writes, which can overwrite strong ones",
     ("mix", "strong-only"): "refuses eventual writes",
     ("concurrency", "last-write"): "lets a write without an ETag overwrite an existing key",
@@ -80,6 +81,8 @@ def _setting(change: Change) -> str:
     _, key, was, now = change
     if key == "w" and was == MAJORITY:
         return f"gets w = {now} instead of a majority, so an acknowledged write can be lost"
+    if key == "r" and was == MAJORITY:
+        return f"gets r = {now} instead of a majority, so a default read is an eventual read, which can be stale"
     if isinstance(was, str) or isinstance(now, str):
         if key == "consistency" and _LEVELS.index(str(now)) < _LEVELS.index(str(was)):
             return f"gets a weaker default level, {now} instead of {was}, so reads can be stale and updates can be lost"

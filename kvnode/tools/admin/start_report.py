@@ -11,7 +11,7 @@ from typing import Any
 from kvclient import ConfigError
 from kvclient.net.addressing import socket_owners
 from kvclient.wire.stores import MAJORITY
-from kvnode.config import DEFAULT_STORE, Config, store_tables
+from kvnode.config import DEFAULT_STORE, Config, StoreConfig, store_tables
 from kvnode.local import discovery, edits, plan, statefile
 from kvnode.tools.admin import in_effect, output, pending_edits, probe, store_summary, target
 from kvnode.util import accounts
@@ -79,16 +79,12 @@ class StartReport:
         if not effect.unknown:
             changes = edits.of_stores(self._before, self._planned, effect.config) if self._before else []
             stores = store_tables.to_welcome(effect.config.stores)
-            if self._before and self._has_got_majority(self._before, effect.config):
-                changes.append("a default write now waits for a majority; `kvnode up -w 1` waits for one replica")
+            if self._before:
+                changes += _new_majorities(self._before.stores[DEFAULT_STORE], effect.config.stores[DEFAULT_STORE])
             warnings = [f"warning: {warning}" for warning in store_summary.quorum_warnings(stores)]
             quorums = map(output.advised, store_summary.quorum_lines(stores))
             output.try_echo(output.paragraphs([*changes, *quorums, *warnings]))
         return pending_edits.messages(effect, pending_edits.user_file(directory, self._config, self._data_dir))
-
-    @staticmethod
-    def _has_got_majority(before: Config, now: Config) -> bool:
-        return (before.stores[DEFAULT_STORE].w, now.stores[DEFAULT_STORE].w) == (1, MAJORITY)
 
     def _other_selection(self) -> Iterator[str]:
         if elsewhere := target.variable_elsewhere(self._planned):
@@ -105,6 +101,12 @@ class StartReport:
                 f"[cluster] data_dir has changed, and the earlier data is still in {_shortened(former)}: to use it,"
                 f" stop this cluster, and put that directory in the place of {self.directory}"
             )
+
+
+def _new_majorities(was: StoreConfig, now: StoreConfig) -> Iterator[str]:
+    for call, key in (("write", "w"), ("read", "r")):
+        if (getattr(was, key), getattr(now, key)) == (1, MAJORITY):
+            yield f"a default {call} now waits for a majority; `kvnode up -{key} 1` waits for one replica"
 
 
 def _describe_failure(name: str, log_tail: str) -> str:

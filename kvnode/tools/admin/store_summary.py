@@ -23,13 +23,14 @@ def quorums(fields: Fields) -> dict[str, Any]:
     n = settings.replicas
     w, r = default_quorums(settings)
     may_fail = {"default_writes": n - w, "default_reads": n - r, "strong": n - settings.quorum}
-    return {"n": n, "w": w, "r": r, "may_fail": may_fail, "can_lose_writes": can_lose_writes(fields)}
+    risks = {"can_lose_writes": can_lose_writes(fields), "can_read_stale": can_read_stale(fields)}
+    return {"n": n, "w": w, "r": r, "may_fail": may_fail, **risks}
 
 
 def quorum_lines(stores: Mapping[str, Fields], versions: Iterable[str] = ()) -> list[str]:
     """Return a line for the default store's quorums, one for each group of other stores, and their risks.
 
-    `versions` has the releases of the nodes, such as "0.13.0".
+    `versions` has the releases of the nodes, such as "0.14.0".
     """
     alike: dict[str, list[str]] = {}
     for name in _in_order(stores):
@@ -37,7 +38,7 @@ def quorum_lines(stores: Mapping[str, Fields], versions: Iterable[str] = ()) -> 
     lines = [text if "default" in names else f"{_name_stores(names)}: {text}" for text, names in alike.items()]
     if len(lines) > _LINES_MAX:
         lines = [*lines[:_LINES_MAX], "`kvnode stores` shows the other stores"]
-    return [*lines, *_stopped_by_one_node(stores), *_losing_writes(stores, versions)]
+    return [*lines, *_stopped_by_one_node(stores), *_losing_writes(stores), *_reading_stale(stores, versions)]
 
 
 def can_lose_writes(fields: Fields) -> bool:
@@ -59,19 +60,34 @@ def _has_weak_q2(fields: Fields) -> bool:
     return is_strong and settings.q2 < settings.majority
 
 
-def _losing_writes(stores: Mapping[str, Fields], versions: Iterable[str]) -> Iterator[str]:
+def _losing_writes(stores: Mapping[str, Fields]) -> Iterator[str]:
     if names := [name for name in _in_order(stores) if can_lose_writes(stores[name])]:
-        has_weak_w = any(map(_has_weak_w, stores.values()))
-        # Release 0.12 reads a file without `w` as w = 1, so removing a larger number first would weaken a store (R257).
-        has_old_node = any(version.startswith("0.12.") for version in versions)
         remedies = {
-            "upgrade every node to 0.13, and then remove any number for w": has_weak_w and has_old_node,
-            'remove the number for w, so that it is "majority"': has_weak_w and not has_old_node,
+            'remove the number for w, so that it is "majority"': any(map(_has_weak_w, stores.values())),
             "raise q2 to a majority": any(map(_has_weak_q2, stores.values())),
             'set durability = "fsync"': any(fields.get("durability") == "os" for fields in stores.values()),
         }
         needed = " and ".join(text for text, is_needed in remedies.items() if is_needed)
         yield f"{_name_stores(names)} can lose an acknowledged write: to prevent that, {needed}"
+
+
+def can_read_stale(fields: Fields) -> bool:
+    """Return whether a default read of a store can miss an acknowledged default write."""
+    settings = parse_settings(dict(fields))
+    is_strong = settings.r_is_majority or settings.consistency == "strong"
+    return not is_strong and sum(default_quorums(settings)) <= settings.replicas
+
+
+def _reading_stale(stores: Mapping[str, Fields], versions: Iterable[str]) -> Iterator[str]:
+    if names := [name for name in _in_order(stores) if can_read_stale(stores[name])]:
+        has_number_for_w = not all(parse_settings(dict(stores[name])).w_is_majority for name in names)
+        # Release 0.13 reads a file without `r` as r = 1, so the edit alone would not help (R257).
+        first = "upgrade every node, and " if any(version.startswith("0.13.") for version in versions) else ""
+        numbers = "w and r" if has_number_for_w else "r"
+        yield (
+            f"{_name_stores(names)} can return stale values: to prevent that, {first}remove any number for {numbers},"
+            ' and any consistency = "eventual"'
+        )
 
 
 def _stopped_by_one_node(stores: Mapping[str, Fields]) -> Iterator[str]:
@@ -116,8 +132,8 @@ def ring_change_warning(stores: Iterable[tuple[str, Fields]]) -> str:
 
 def _overlaps_without_majorities(fields: Fields) -> bool:
     settings = parse_settings(dict(fields))
-    if settings.replicas == 1:  # an R of 1 is never a joint quorum, but these two levels are strong here (R215)
-        return settings.consistency not in ("quorum", "strong")
+    if settings.replicas == 1:  # an R of 1 is never a joint quorum, but the other reads are strong here (R215)
+        return settings.consistency == "eventual" and not (settings.r_is_majority and settings.type == "value")
     w, r = default_quorums(settings)
     return w + r > settings.replicas and min(w, r) < settings.majority
 

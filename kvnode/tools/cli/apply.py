@@ -171,7 +171,7 @@ class ApplyRunner(ChangeRunner):
             self._reject(unchanged)
         planned = self._send_stores(dry_run=True)
         if planned.is_postponed:
-            self._warn(["the stores for which the file states no w keep w = 1 until every node is upgraded"])
+            self._warn(["the stores for which the file states no r keep r = 1 until every node is upgraded"])
         if not planned.changes and not planned.refused:
             if not self._dry_run:
                 self._update_supervisor(is_final=True)

@@ -56,9 +56,15 @@ def replication_options(run: Callable[..., None]) -> Callable[..., None]:
         metavar="W|majority",
         help="Replicas that a default write waits for. Default: majority. With a number, a write can be lost.",
     )
-    @click.option("-r", type=int, metavar="R", help="Replicas that a default read waits for. Default: 1.")
+    @click.option(
+        "-r",
+        type=_integer_or_word,
+        metavar="R|majority",
+        help="Replicas that a default read waits for. Default: majority, or 1 with a number for -w. With a number, a"
+        " read can be stale.",
+    )
     @wraps(run)
-    def with_replication(replicas: int | None, w: int | str | None, r: int | None, **others: Any) -> None:
+    def with_replication(replicas: int | None, w: int | str | None, r: int | str | None, **others: Any) -> None:
         run(replication=Replication(replicas, w, r), **others)
 
     return with_replication
@@ -109,7 +115,7 @@ def init(
         raise click.UsageError("--hosts and --zone cannot be combined; list every host under its --zone")
     folder = Path() if destination.is_stdout(file) else file.parent
     existing = None if zones or hosts is not None else plan.last_served(folder / plan.DEFAULT_DATA_DIR)
-    if existing is not None:  # otherwise the file would pin the `w = 1` of a cluster that release 0.12 started
+    if existing is not None:  # otherwise the file would pin the defaults of an earlier release
         existing = plan.with_new_defaults(folder / plan.DEFAULT_DATA_DIR, existing)
     enough = max(plan.NODES_DEFAULT, replication.replicas or 0)  # at least one node per replica, even with few cores
     # Data directories are named after nodes, so the options that release 0.5 accepted must keep their names.

@@ -162,8 +162,8 @@ def watch(key: str | None, prefix: str | None, cluster: ClusterOptions, as_json:
 _complete_option = click.option(
     "--complete/--no-complete",
     default=None,
-    help="Reflect every write that a quorum has acknowledged, or fail. This is slower. With --no-complete, read"
-    " one replica. Default: as many replicas as the consistency level requires.",
+    help="Reflect every write that a quorum has acknowledged, or fail. With --no-complete, read one replica,"
+    " which can be stale. Default: complete, unless the store has a number for r or w.",
 )
 
 _match_option = click.option(
@@ -218,8 +218,8 @@ def scan(
 ) -> None:
     """List the keys that start with PREFIX, in order.
 
-    The list has the store's consistency: with R=1, it may miss a write that has not reached every replica. With
-    --complete, it reflects every write that a quorum has acknowledged. With --json, each line is one object.
+    By default, the list reflects every write that a quorum has acknowledged, but it is not a snapshot. With --json,
+    each line is one object.
     """
 
     async def work(kv: Kv) -> None:
@@ -240,7 +240,7 @@ def scan(
             _note_if_pattern(prefix)
 
     if output.is_terminal(sys.stdout):
-        output.echo("keys:" if complete else "keys (at the store's consistency level):", err=True)
+        output.echo("keys (from one replica):" if complete is False else "keys:", err=True)
     with _showing_warnings(), output.step("listing") as step:
         cluster.run(work)
 
@@ -297,8 +297,8 @@ def ls(
 def count(prefix: str, cluster: ClusterOptions, match: str | None, complete: bool | None, as_json: bool) -> None:
     """Print the number of keys that start with PREFIX.
 
-    The count has the store's consistency. With --complete, it reflects every write that a quorum has acknowledged.
-    A key that is created or deleted meanwhile is counted once or not at all.
+    By default, the count reflects every write that a quorum has acknowledged. A key that is created or deleted
+    meanwhile is counted once or not at all.
     """
     with _showing_warnings(), output.step("counting") as step, reporting_progress(step.advance_to):
         keys = cluster.use(lambda store: store.count(prefix, match=match, complete=complete))

@@ -64,7 +64,7 @@ FINAL_TIMEOUT_S_MAX: Final = 60.0
 REPAIR_S: Final = 1.0
 """Time allowed for read repairs to reach the replicas."""
 FINAL_READS_IN_FLIGHT: Final = 16
-_LEVELS: Final[dict[Mode, Level]] = {"eventual": "default", "strong": "strong"}
+_LEVELS: Final[dict[Mode, Level]] = {"eventual": "eventual", "strong": "strong"}
 
 
 _timeout: ContextVar[float] = ContextVar("timeout", default=TIMEOUT_S)

@@ -13,7 +13,7 @@ import click
 
 ROOT = Path(__file__).resolve().parents[3]
 DEPLOY = ROOT / "scripts/deploy"
-OLD_COMMIT, OLD_VERSION = "ae4505d11555d0757607daf018700a093febd1a2", "0.12.0"
+OLD_COMMIT, OLD_VERSION = "8f30c47680a38f3731fc968c5e6a33f1e7bc5c49", "0.13.0"
 """The previous release, from which the upgrades start. Nodes link with no older one (R137)."""
 WAIT_S = 300
 _COMMAND_S = 1800

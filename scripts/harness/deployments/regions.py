@@ -90,7 +90,7 @@ async def measure(seconds: float) -> dict[str, float]:
         async def work(key: str) -> None:
             calls: dict[str, Callable[[], Awaitable[object]]] = {
                 "default put": lambda: kv.put(f"{key}/default", 1),
-                "default get": lambda: kv.get(f"{key}/default"),
+                "eventual get": lambda: kv.get(f"{key}/default", consistency="eventual"),
                 "strong put": lambda: kv.put(key, 1, consistency="strong"),
                 "strong get": lambda: kv.get(key, consistency="strong"),
                 "transaction": lambda: kv.transact({f"{key}/1": kvclient.Put(1), f"{key}/2": kvclient.Put(1)}),

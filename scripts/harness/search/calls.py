@@ -128,10 +128,19 @@ class Call:
         self.indexes.append(self._recorder.invoke(f=f, key=key, value=value, **fields))
         self._open[key].append(self.indexes[-1])
 
+    def _read_level(self) -> kvclient.Consistency:
+        """Return the level that the step's reads promise (R265). Asking the client would excuse a wrong plan."""
+        step = self.step
+        if step.level or step.r or self._start.r != "majority" or not self.waits_for_majority:
+            return step.level or "eventual"
+        if self.type == "value":
+            return "strong"
+        return "quorum" if self._start.n > 1 else "eventual"
+
     def begin_read(self, f: Function, key: str) -> None:
         """Record the start of a read at the step's level."""
-        level = self.step.level or "eventual"
-        copies = self.step.r or self._start.r if level == "eventual" else None
+        level = self._read_level()
+        copies = self.step.r or self._start.read_copies if level == "eventual" else None
         if "max_age" not in self.step.also:
             self.begin(f, key, mode="eventual" if level == "session" else level, copies=copies)
         elif level in ("strong", "session"):
@@ -157,7 +166,7 @@ class Call:
 
     def begin_listing(self, f: Function, *, complete: bool) -> bool | None:
         """Record the start of a listing, and return its argument `complete`."""
-        level, r = self.step.level or "eventual", self.step.r or self._start.r
+        level, r = self._read_level(), self.step.r or self._start.read_copies
         least = (
             (self._start.n + 1) // 2 if complete or level in ("session", "strong") else 1
         )  # meets every majority (R71)

@@ -43,15 +43,16 @@ STARTS: Final = (
 )
 """The start states, on three nodes with the default quorums. "settling" precedes two steps of the purge."""
 MAJORITY_STARTS: Final = (
-    Start("absent", w="majority"),
+    Start("absent", w="majority", r="majority"),
+    Start("value", w="majority", r="majority"),
     Start("value", w="majority"),
     Start("value", w="majority", n=2),
-    Start("value", w="majority", wide=True),
-    Start("expiring", w="majority"),
-    Start("settling", w="majority"),
-    *(Start("value", w="majority", type=store_type) for store_type in STORE_TYPES[1:]),
+    Start("value", w="majority", r="majority", wide=True),
+    Start("expiring", w="majority", r="majority"),
+    Start("settling", w="majority", r="majority"),
+    *(Start("value", w="majority", r="majority", type=store_type) for store_type in STORE_TYPES[1:]),
 )
-"""Start states with the default W. With N = 2, every default read must follow every default write."""
+"""Start states with the default W. With N = 2, even a read of one replica must follow every default write."""
 _SHAPES: Final = (
     (3, 0, 3),
     (3, 0, 3),
@@ -100,7 +101,9 @@ def draw_start(rng: Random) -> Start:
 
 def with_majority(rng: Random, shape: Start) -> Start:
     """Draw a start state with `w = "majority"`: one of `MAJORITY_STARTS`, or one with the cluster of `shape`."""
-    return replace(shape, w="majority") if rng.random() < 0.4 else rng.choice(MAJORITY_STARTS)
+    if rng.random() < 0.4:
+        return replace(shape, w="majority", r="majority" if shape.r == 1 else shape.r)
+    return rng.choice(MAJORITY_STARTS)
 
 
 class Draw:
@@ -111,7 +114,9 @@ class Draw:
         self._cluster, self._start, self._faults = scenario.cluster, scenario.cluster.start, scenario.holds.active
         self._nodes = self._cluster.names[: self._start.nodes]
         self._may_change_ring = len(self._cluster.names) > self._start.n
-        has_own_sizes = max(self._start.write_copies, self._start.r) > 1  # only the default level depends on them
+        has_own_sizes = (
+            max(self._start.write_copies, self._start.read_copies) > 1
+        )  # only the default level depends on them
         self._levels = (*_LEVELS, *([None] * 30 if has_own_sizes else [rng.choice(_LEVELS)] * len(_LEVELS)))
         self._prefix_steps = len(scenario.steps)
         self._condition_chance = rng.choice((0.1, 0.1, 0.6))
@@ -170,7 +175,7 @@ class Draw:
             return Step("abort", by=by) if self._chance(0.2) else Step("wait")
         if start.spares and self._chance(0.7):
             return Step("join", self._cluster.names[-1], by=by)
-        if start.w in (1, "majority") and start.r == 1 and self._chance(0.5):
+        if start.w in (1, "majority") and start.read_copies == 1 and self._chance(0.5):
             return Step("resize", value=self._rng.randint(2, len(self._cluster.names)), by=by)
         return Step("leave", self._rng.choice(owners).name, by=by)
 
@@ -272,8 +277,8 @@ class Draw:
         rng, rows, is_outdated = self._rng, self._cluster.rows("a"), cache(self._is_outdated)
         groups: list[tuple[tuple[str, ...], int | None]]
         groups = [(group, None) for group in combinations(rows, len(self._cluster.owners()) // 2 + 1)]
-        if self._start.write_copies + self._start.r > self._start.n:
-            groups += [(group, len(group)) for group in combinations(rows, self._start.r)]
+        if self._start.write_copies + self._start.read_copies > self._start.n:
+            groups += [(group, len(group)) for group in combinations(rows, self._start.read_copies)]
         for group, r in rng.sample(groups, len(groups)):
             is_undecided = any(rows[node].accepted_ballot or has_write_intent(rows[node]) for node in group)
             if (is_undecided and self._chance(0.75)) or not is_outdated(max(exposed_body(rows[n]) for n in group), r):

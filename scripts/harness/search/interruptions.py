@@ -124,7 +124,7 @@ def settings(store_type: StoreType) -> Iterator[Setting]:
     yield Setting(growing, "zone-n1", (missed,))
     yield Setting(four, "zone-n1", (replace(missed, by="only-n4", hold=("n4>n2",)),))
     yield Setting(settling, "only-n2")
-    default, by_default = replace(value, w="majority"), replace(missed, level=None)
+    default, by_default = replace(value, w="majority", r="majority"), replace(missed, level=None)
     yield Setting(default, "zone-n1")
     yield Setting(default, "only-n2", (by_default,))
     yield Setting(replace(default, spares=1), "zone-n1", (by_default,))

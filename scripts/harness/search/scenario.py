@@ -57,7 +57,12 @@ _ROUTINE: Final = ("wait", "retry", "release", "repair", "join", "leave", "abort
 def _overlaps(start: Start, a: Operation, b: Operation) -> bool:
     """Return whether the condition `b` consults a copy of `a`. A history does not have the store's R (R215)."""
     is_earlier_write = a.may_change and a.return_s < b.call_s
-    return is_earlier_write and b.is_checked and b.mode != "strong" and start.r > max(1, start.n - (a.copies or 0))
+    return (
+        is_earlier_write
+        and b.is_checked
+        and b.mode != "strong"
+        and start.read_copies > max(1, start.n - (a.copies or 0))
+    )
 
 
 def _seen_at(operations: list[Operation], value: int) -> list[int]:

@@ -36,7 +36,7 @@ class Start(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     spares: int = 0
     n: int = 3
     w: int | Literal["majority"] = 1
-    r: int = 1
+    r: int | Literal["majority"] = 1
     q1: int = 0
     q2: int = 0
     """0 stands for a majority."""
@@ -60,6 +60,11 @@ class Start(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     def write_copies(self) -> int:
         """The number of replicas that a default write waits for."""
         return majority(self.n) if self.w == "majority" else self.w
+
+    @property
+    def read_copies(self) -> int:
+        """The number of replicas that an eventual read waits for."""
+        return 1 if self.r == "majority" else self.r
 
     @property
     def keys(self) -> tuple[str, str]:

@@ -40,7 +40,9 @@ def observe(scenario: Scenario, elapsed_s: float) -> Iterator[Situation]:
     cost = steps + len(scenario.holds.active) / 2 + len(cluster.names) + int(elapsed_s)
     rings = [host.node.view.membership for host in cluster.owners()]
     is_joint, epochs = any(ring.is_joint for ring in rings), sorted({ring.number for ring in rings})
-    above_majority = [size > cluster.start.n // 2 + 1 for size in (cluster.start.write_copies, cluster.start.r)]
+    above_majority = [
+        size > cluster.start.n // 2 + 1 for size in (cluster.start.write_copies, cluster.start.read_copies)
+    ]
     rows = sorted(cluster.rows("a").values(), key=lambda row: (row.committed_ballot, row.settled, row.overlay))
     for old, new in combinations(rows, 2):
         kinds = (_kind(old), _kind(new), old.committed_ballot == new.committed_ballot)

@@ -35,7 +35,7 @@ async def _lock(kv: kvclient.Kv, key: str) -> None:
 
 
 CALLS: dict[str, Call] = {
-    "default get": lambda kv, key: kv.get(key),
+    "eventual get": lambda kv, key: kv.get(key, consistency="eventual"),
     "default put": lambda kv, key: kv.put(f"default/{key}", 1),
     "strong get": lambda kv, key: kv.get(key, consistency="strong"),
     "strong put, known key": lambda kv, key: kv.put(key, 1, consistency="strong"),

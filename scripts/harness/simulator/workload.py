@@ -88,6 +88,11 @@ class RunContext:
         """The operations of all workloads on plain values."""
         return [*self.recorder.operations, *self.promises.workload.log.operations, *self.aimed.workload.log.operations]
 
+    @property
+    def has_default_stores(self) -> bool:
+        """Whether the stores have "majority" for `w` and `r`."""
+        return self._cluster.w_is_majority
+
     def exchange_session(self, name: str, token: str) -> tuple[str, str | None]:
         """Release the session `name`, if not empty. Return the (name, token) of a released session, or a new name and
         None.
@@ -478,6 +483,8 @@ class Worker:
             options |= {"consistency": "session" if act.in_session else "strong", "max_age": act.max_age_ms / 1000}
         else:
             index = recorder.invoke(self._name, "read", key, mode=consistency, copies=r)
+        if options["consistency"] == "strong" and self._context.has_default_stores:
+            del options["consistency"]  # the history expects the same of a default read (R265)
         call = self._store(act).get(key, r=r, **options)
         await self._record_outcome(index, key, call, lambda item: self._on_read(act, index, key, item))
 

@@ -92,15 +92,15 @@ def test_a_generator_that_is_closed_releases_its_lock(kv):
     assert not kv.exists("job")
 
 
-def test_only_the_holders_thread_reads_strongly(served):
+def test_every_thread_of_a_holders_client_reads_strongly(served):
     def is_strong(key):
         kv.get(key)
         kv.get_many([key])
         return {bool(each.strong) for each in served.requests(m.Get) if each.name.endswith(key.encode())}
 
-    with kvclient.sync.connect(served.nodes[0].address, timeout=30) as kv, ThreadPoolExecutor(1) as other:
+    with kvclient.sync.connect(served.nodes[0].address, timeout=30, w=1) as kv, ThreadPoolExecutor(1) as other:
         with kv.lock("job", ttl=600):
-            assert (is_strong("own"), other.submit(is_strong, "other").result()) == ({True}, {False})
+            assert (is_strong("own"), other.submit(is_strong, "other").result()) == ({True}, {True})
         assert is_strong("after") == {False}
 
 

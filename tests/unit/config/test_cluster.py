@@ -88,7 +88,7 @@ def test_missing_or_empty_token_file_is_rejected(tmp_path: Path, monkeypatch: py
 def test_defaults_are_filled_in_and_data_dir_is_relative_to_the_file(tmp_path: Path) -> None:
     loaded = load(tmp_path, GOOD)
     assert loaded.data_dir == tmp_path / ".kvnode"
-    assert loaded.stores["default"] == StoreConfig("default", 3, 2, 2, 1, "majority")
+    assert loaded.stores["default"] == StoreConfig("default", 3, 2, 2, "majority", "majority")
     assert loaded.limits.frame_bytes_max == 4 * 8 * 2**20 + 2**20
     assert loaded.node("n2").port == 7402
     assert loaded.node_index("n3") == 2
@@ -246,7 +246,10 @@ def test_wrong_type_is_rejected_with_the_value_and_the_expected_type(tmp_path: P
             GOOD + "[stores.default]\nreplicas = 8\n",
             "replicas = 8 (an integer) is out of bounds; expected an integer from 1 to 7",
         ),
-        (GOOD + "[stores.default]\nr = 0\n", "r = 0 (an integer) is out of bounds; expected an integer from 1 to 7"),
+        (
+            GOOD + "[stores.default]\nr = 0\n",
+            'r = 0 (an integer) is out of bounds; expected "majority", or an integer from 1 to 7',
+        ),
         (
             GOOD + "[stores.default]\nw = -1\n",
             'w = -1 (an integer) is out of bounds; expected "majority", or an integer from 1 to 7',

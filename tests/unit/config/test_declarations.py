@@ -117,5 +117,5 @@ async def test_stores_reports_every_setting_of_declared_and_undeclared_stores(wo
         await kv.store("other").put("k", 1)
         found = await kv.stores(complete=True)
     for store in (CACHE, CACHE.inherited_by("other")):
-        reported = {"w": 2, "w_is_majority": True, "has_keys": store is not CACHE}
+        reported = {"w": 2, "w_is_majority": True, "r": 1, "r_is_majority": True, "has_keys": store is not CACHE}
         assert found[store.name] | {"name": store.name} == asdict(store) | reported

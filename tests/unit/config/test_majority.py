@@ -1,4 +1,4 @@
-"""`w = "majority"` is the default, and is written only in forms that release 0.12 can read (R257)."""
+""" "majority" is the default of `w` and `r`, and is written only in forms that release 0.13 can read (R257, R265)."""
 
 from __future__ import annotations
 
@@ -29,6 +29,10 @@ def stores(text):
 
 def w_of(config):
     return {store.w for store in config.stores.values()}
+
+
+def r_of(config):
+    return {store.r for store in config.stores.values()}
 
 
 def test_a_majority_follows_each_stores_own_replicas():
@@ -62,9 +66,64 @@ def test_no_file_that_we_write_or_ship_states_the_default():
     config = local(3)
     texts = [starter.cluster_file(config, "title", is_full=is_full) for is_full in (False, True)]
     texts.append(Path(__file__).parents[3].joinpath("cluster.toml").read_text())
-    assert all('# w = "majority"' in text for text in texts)
+    assert all('# w = "majority"' in text and '# r = "majority"' in text for text in texts)
     texts += [config.to_toml(), store_tables.to_toml(as_a_command_sees(config.stores))]
-    assert not any("w" in table for text in texts for table in tomllib.loads(text)["stores"].values())
+    stated = {key for text in texts for table in tomllib.loads(text)["stores"].values() for key in table}
+    assert stated.isdisjoint({"w", "r", "consistency"})
+
+
+@pytest.mark.parametrize(
+    ("default", "own", "r"),
+    [
+        ("", "", "majority"),
+        ("", "r = 1", 1),
+        ("", "w = 2", 1),
+        ("", 'consistency = "eventual"', 1),
+        ('consistency = "eventual"', "", 1),
+        ('consistency = "strong"', "", "majority"),
+        ('consistency = "strong"', 'consistency = "eventual"', 1),
+        ("w = 1", 'w = "majority"', "majority"),
+        ("r = 2", "", 2),
+        ("r = 1", 'r = "majority"', "majority"),
+    ],
+)
+def test_r_follows_what_the_file_states_and_survives_a_rewrite(default, own, r):
+    config = parse(NODES + f"[stores.default]\n{default}\n[stores.own]\n{own}", Path())
+    assert config.stores["own"].r == r
+    assert plan.checked(config).stores == config.stores
+    assert stores(store_tables.to_toml(as_a_command_sees(config.stores))) == config.stores
+    assert ('r = "majority"' in config.to_toml()) == ('r = "majority"' in own)
+
+
+def test_a_majority_for_r_beside_a_number_for_w_is_refused():
+    with pytest.raises(ConfigError, match=r'stores.cache. r = "majority" needs w = "majority", but w is 1'):
+        stores('[stores.default]\nr = "majority"\n[stores.cache]\nw = 1')
+    with pytest.raises(ConfigError, match="-r majority needs -w majority"):
+        Replication(w=2, r="majority").applied_to(local(3))
+
+
+def test_the_default_of_r_follows_the_option_for_w():
+    classic = Replication(w=2).applied_to(local(3))
+    assert r_of(classic) == {1}
+    assert r_of(Replication(w="majority").applied_to(classic)) == {"majority"}
+    assert r_of(Replication(w="majority", r=1).applied_to(classic)) == {1}
+
+
+@pytest.mark.parametrize(("w", "r"), [("majority", "majority"), ("majority", 1), (1, 1), (2, 2)])
+def test_a_backup_has_no_word_for_r_and_reads_back_unchanged(w, r):
+    tables = store_tables.to_tables({"default": StoreConfig(w=w, r=r)})
+    saved = store_tables.portable(tables)["default"]
+    assert saved.get("r") != "majority"
+    assert store_tables.from_portable(saved) == tables["default"]
+
+
+@pytest.mark.parametrize(("applied", "merged"), [({}, "majority"), ({"r": 2}, 2), ({"w": 2}, 1)])
+def test_the_new_default_of_r_undoes_nothing_that_was_applied(applied, merged):
+    file = store_tables.to_tables({"default": StoreConfig()})
+    before = {"default": file["default"] | {"r": 1}}
+    changed_in = {"default": dict.fromkeys(applied, 2)}
+    current = {"default": before["default"] | applied}
+    assert merge(FileMemory(before, changed_in), file, current, changed_in)["default"]["r"] == merged
 
 
 @pytest.mark.parametrize("w", ["majority", 1, 2])
@@ -112,7 +171,7 @@ class TestTheSavedCopyOfRelease012:
         (self.directory / statefile.CONFIG_FILE).write_text(old.to_toml())
 
     def test_gets_the_new_defaults(self):
-        assert w_of(plan.make()) == {"majority"}
+        assert w_of(plan.make()) == r_of(plan.make()) == {"majority"}
         assert plan.make().limits == local(3).limits
 
     def local_cluster(self, text):
@@ -153,17 +212,52 @@ class TestTheSavedCopyOfRelease012:
         assert [name for name, store in plan.make().stores.items() if store.w == 1] == ["statestore"]
 
 
+class TestTheSavedCopyOfRelease013:
+    @pytest.fixture(autouse=True)
+    def _saved(self, tmp_path, monkeypatch):
+        monkeypatch.chdir(tmp_path)
+        self.directory = tmp_path / ".kvnode"
+        self.directory.mkdir()
+        (self.directory / statefile.LOCK_FILE).touch()
+        text = Replication(r=1).applied_to(local(3, self.directory)).to_toml()
+        stated = text.replace("\nr = 1\n", '\nr = 1\nconsistency = "eventual"\n')
+        heading = "# kvnode saved this copy of its settings, and overwrites it.\n"
+        (self.directory / statefile.CONFIG_FILE).write_text(heading + stated)
+
+    def test_gets_the_new_default(self):
+        assert r_of(plan.make()) == {"majority"}
+
+    def test_keeps_r_1_from_the_first_start_with_that_option(self):
+        saved_config.save(self.directory, plan.make(replication=Replication(r=1)))
+        assert r_of(plan.make()) == {1}
+        assert r_of(plan.make(replication=Replication(r="majority"))) == {"majority"}
+
+    def test_keeps_the_r_1_of_the_file_that_it_was_made_from(self, tmp_path):
+        file = tmp_path / "own.toml"
+        file.write_text(NODES + "[stores.statestore]\nr = 1")
+        used = Overrides(data_dir=str(self.directory))
+        statefile.save(self.directory, statefile.State(0, "", "", "", (), origin=str(file), overrides=used))
+        assert [name for name, store in plan.make().stores.items() if store.r == 1] == ["statestore"]
+
+
 def risks(text):
     return [line for line in store_summary.quorum_lines(store_tables.to_welcome(stores(text))) if "N=" not in line]
 
 
 def test_one_line_names_the_stores_that_can_lose_a_write():
-    safe = '[stores.locks]\nw = 1\nconsistency = "strong"\n[stores.sets]\ntype = "set"\nw = 2\n'
+    safe = '[stores.locks]\nw = 1\nconsistency = "strong"\n[stores.sets]\ntype = "set"\nw = 2\nr = 2\n'
     assert risks(safe) == []
-    (line,) = risks(safe + '[stores.a]\nw = 1\n[stores.b]\nw = 2\n[stores.c]\ndurability = "os"')
+    (line,) = risks(safe + '[stores.a]\nw = 1\nr = 3\n[stores.b]\nw = 2\nr = 2\n[stores.c]\ndurability = "os"')
     assert line.startswith("stores 'a', 'b', 'c' can lose an acknowledged write")
     (line,) = risks('[stores.a]\nq1 = 3\nq2 = 1\nconsistency = "strong"')
     assert line.endswith("raise q2 to a majority")
+
+
+def test_one_line_names_the_stores_whose_default_reads_can_be_stale():
+    safe = '[stores.two]\nr = 2\n[stores.strong]\nr = 1\nconsistency = "strong"\n[stores.sets]\ntype = "set"\n'
+    assert risks(safe) == []
+    (line,) = risks(safe + '[stores.a]\nr = 1\n[stores.b]\nconsistency = "eventual"')
+    assert line.startswith("stores 'a', 'b' can return stale values: to prevent that, remove any number for r")
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ def test_a_duration_is_read_in_the_unit_of_its_key():
         ('bytes_max = "2 PiB"', '"2 PiB" .* is out of bounds'),
         ('ttl = "1500ms"', "expected an integer .* seconds, or a duration"),
         ('ttl = "1 MB"', "a duration such as"),
-        ('r = "1s"', "expected an integer from 1 to 7$"),
+        ('q1 = "1s"', "expected an integer from 1 to 7$"),
     ],
 )
 def test_a_wrong_quantity_is_rejected_with_the_accepted_forms(text, reason):

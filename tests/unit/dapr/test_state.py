@@ -185,8 +185,8 @@ async def test_a_bulk_get_keeps_the_order_of_the_request_and_its_repetitions(clu
     entries = await store.get_many(["b", "missing", "a", "b"])
     assert [entry.data if hasattr(entry, "data") else entry for entry in entries] == [b"2", None, b"1", b"2"]
     assert len(cluster.requests(m.Get)) - before == 3
-    assert await store.get_many(["a"], 1, "strong") == [await store.get("a")]
-    assert sum(request.strong for request in cluster.requests(m.Get)) == 1
+    assert await store.get_many(["a"], 1, "eventual") == [await store.get("a")]
+    assert sum(not request.strong for request in cluster.requests(m.Get)) == 1
 
 
 @pytest.mark.parametrize(("parallelism", "most"), [(1, 1), (3, 3), (0, 20), (-5, 20), (10**9, 20)])

@@ -100,7 +100,8 @@ def sizes(config: configuration.Config) -> set[tuple[int, int | str, int]]:
 
 @pytest.mark.parametrize("has_file", [False, True])
 @pytest.mark.parametrize(
-    ("nodes", "given", "expected"), [(1, (), (1, "majority", 1)), (2, (None, 2), (2, 2, 1)), (5, (5, 3, 4), (5, 3, 4))]
+    ("nodes", "given", "expected"),
+    [(1, (), (1, "majority", "majority")), (2, (None, 2), (2, 2, 1)), (5, (5, 3, 4), (5, 3, 4))],
 )
 def test_options_choose_n_w_and_r_at_every_start(
     has_file: bool, nodes: int, given: tuple[int, ...], expected: tuple[int, ...], caplog: pytest.LogCaptureFixture
@@ -131,7 +132,7 @@ def test_options_change_w_and_r_of_a_stored_cluster_but_not_n() -> None:
         plan.make(replication=Replication(2, 2, 2))
 
 
-@pytest.mark.parametrize(("nodes", "expected"), [(3, (3, 3, 3)), (5, (3, "majority", 1))])
+@pytest.mark.parametrize(("nodes", "expected"), [(3, (3, 3, 3)), (5, (3, "majority", "majority"))])
 def test_an_edit_of_n_w_and_r_applies_entirely_or_not_at_all(
     nodes: int, expected: tuple[int, ...], caplog: pytest.LogCaptureFixture
 ) -> None:

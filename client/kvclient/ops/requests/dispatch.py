@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Coroutine
 from typing import Any
 
 from kvclient.net.connections.replies import Reply
-from kvclient.ops.requests import eventual_write, read, retry, strong_write
+from kvclient.ops.requests import eventual_write, read, remedies, retry, strong_write
 from kvclient.ops.requests.call import Call, EventualWrite, Read, StrongWrite
 
 
@@ -17,7 +17,8 @@ def run_call[T](call: Call[T], reply: Reply | None = None) -> Coroutine[Any, Any
 
 def _resume(call: Call[Any], reply: Reply) -> Awaitable[Reply]:
     if isinstance(call, Read):
-        return read.resume(call.context, call.message, call.deadline_s, call.link, reply, call.seen_version)
+        reading = read.resume(call.context, call.message, call.deadline_s, call.link, reply, call.seen_version)
+        return remedies.of_default_read(reading) if call.plan.is_implied else reading
     if isinstance(call, EventualWrite):
         return eventual_write.resume(call, reply)
     assert isinstance(call, StrongWrite)

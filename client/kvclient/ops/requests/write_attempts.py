@@ -24,15 +24,10 @@ from kvclient.errors import (
 )
 from kvclient.net.connections.connection import NodeConnection
 from kvclient.net.connections.replies import UNSENT, Reply
+from kvclient.ops.requests import remedies
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.retry import PAUSE_S, Attempt, Failover, Won
 from kvclient.wire.client_messages import CHECK_NONE, DELETE, PUT, Failed, Merge, Mutate, Write
-
-ONE_COPY_REMEDY = (
-    "A default write needs a majority of the replicas, so bring back the missing nodes. With w = 1 in a store's"
-    ' settings, a write at the level "eventual" needs only one, but it can be lost after it was acknowledged'
-)
-"""It does not advise `w=1` in the call, because such a put can lose to an earlier default put of its key."""
 
 
 class WriteAttempts[Request: Mutate | Write | Merge, State: Enum](ABC):
@@ -64,8 +59,8 @@ class WriteAttempts[Request: Mutate | Write | Merge, State: Enum](ABC):
         try:
             return await self._until_answered(link, reply)
         except (QuorumUnreachable, OutcomeUnknown) as error:
-            if _lacks_quorum(error) and self._would_succeed_with_one_copy():
-                error.args = (f"{error}. {ONE_COPY_REMEDY}",)
+            if self._would_succeed_with_one_copy():
+                remedies.add(error, remedies.FOR_WRITE)
             raise
 
     async def _until_answered(self, link: NodeConnection | None, reply: Reply) -> Won:
@@ -173,11 +168,6 @@ def unknown_outcome(context: ClientContext, cause: str, operation_id: str, *, re
     if operation_id:
         unknown.reason = reason
     return context.pool.stalls.explain(unknown)
-
-
-def _lacks_quorum(error: BaseException | None) -> bool:
-    """Return whether a missing quorum is among the causes of `error`."""
-    return error is not None and (isinstance(error, QuorumUnreachable) or _lacks_quorum(error.__cause__))
 
 
 def is_rejected(reply: Reply) -> bool:

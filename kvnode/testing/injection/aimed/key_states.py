@@ -1,6 +1,6 @@
 """Follows the keys of a run: whether each exists, whether it has a TTL, and what a stale read of it returns.
 
-With N = 3, a default write has reached W = 2 replicas, so a default read of R = 1 can miss it: W + R <= N. The read
+With N = 3, a default write has reached W = 2 replicas, so an eventual read of R = 1 can miss it: W + R <= N. The read
 then finds the state before that write. But a client's reads never go back behind what it has written or read (R112).
 """
 

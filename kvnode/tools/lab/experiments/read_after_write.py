@@ -13,7 +13,8 @@ async def run(lab: Lab) -> None:
     lab.narrate("""
         A website stores Ada's surname, "Byron", on three nodes. She changes it to "Lovelace". The server that handles
         her form uses n1, and the server that renders her next page uses n3. A write usually reaches n3 within
-        milliseconds, so tests rarely catch the following problem. We prolong that delay by isolating n3.
+        milliseconds, so tests rarely catch the following problem. We prolong that delay by isolating n3. To be
+        fast, the page reads with `consistency="eventual"`.
     """)
     form = await lab.client("form", "n1")
     page = await lab.client("page", "n3")
@@ -23,12 +24,12 @@ async def run(lab: Lab) -> None:
     async with lab.diagram("Write through n1, read through n3"):
         await lab.partition("n3")
         saved = await form.put("name", "Lovelace")
-        name = await lab.value(page, "name")
+        name = await lab.value(page, "name", consistency="eventual")
     lab.claim(name == "Byron", f"The page shows {name}. Ada will think that her change is lost.")
     lab.narrate("""
-        The change is safe, because a default write returns only when a majority of the replicas has it. But a default
-        read queries one replica, which may be outside that majority. Read replicas and caches have the same problem.
-        The cheapest fix is to skip the read, because `put` returns the item that it wrote.
+        The change is safe, because a default write returns only when a majority of the replicas has it. But an
+        eventual read queries one replica, which may be outside that majority. Read replicas and caches have the same
+        problem. The cheapest fix is to skip the read, because `put` returns the item that it wrote.
     """)
     lab.claim(saved.value == "Lovelace", f"The returned item contains {saved.value}, with no extra request.")
     await _sessions(lab, form, page)
@@ -39,13 +40,13 @@ async def run(lab: Lab) -> None:
         [
             ("the returned item", "this write", "no node", "the response to the same request"),
             ("a session", "your own writes", "one replica; more if it lags", "profiles, carts, drafts"),
-            ("a strong read", "all default writes", "a majority", "passwords, stock, locks"),
+            ("a default read", "all default writes", "a majority", "passwords, stock, locks"),
         ],
     )
     lab.example(
         'item = await session.put("name", "King")  # show item.value; keep session.token in a cookie',
         'await kv.session(cookie).get("name")  # on any server: at least what this user has seen',
-        'await kv.get("name", consistency="strong")  # also sees writes from other sessions',
+        'await kv.get("name")  # also sees writes from other sessions',
     )
 
 
@@ -75,7 +76,7 @@ async def _sessions(lab: Lab, form: Kv, page: Kv) -> None:
     await lab.heal()
     bob = await lab.client("Bob", "n3")
     await ada_session.put("city", "London", w=3)
-    await lab.until(lambda: bob.get("city"), "n3 returns London")
+    await lab.until(lambda: bob.get("city", r=1), "n3 returns London")
     await lab.guess("What does Bob's session return for Ada's city?", "Surrey", "London", answer="London")
     await lab.partition("n3")
     await ada_session.put("city", "Surrey")
@@ -92,7 +93,7 @@ async def _sessions(lab: Lab, form: Kv, page: Kv) -> None:
         Bob, Bob could not have read London. That is causal consistency; use it when a message or a job results from a
         write.
 
-        A strong read guarantees more: it sees every default or strong write that completed before the read started,
+        A strong read, which is the default, guarantees more: it sees every default write that completed before it,
         from any client. This is called linearizability, and etcd and Spanner also provide it. The cost is that a
         majority must respond. While n3 was isolated, a strong read there would have failed instead of returning London.
     """)

@@ -12,7 +12,8 @@ async def run(lab: Lab) -> None:
     lab.narrate("""
         Three nodes, n1, n2 and n3, each hold a replica of a price, which is 10. Ada's program connects to n1, and Bob's
         to n3. We isolate n3 from the other two nodes, which is called a network partition. Ada then raises the price to
-        12. A default write returns once a majority, two of the three replicas, has it. Only then does Bob read.
+        12. A default write returns once a majority, two of the three replicas, has it. Only then does Bob read,
+        with `consistency="eventual"`.
     """)
     ada = await lab.client("Ada", "n1")
     bob = await lab.client("Bob", "n3")
@@ -21,29 +22,29 @@ async def run(lab: Lab) -> None:
         "What does Bob get?", "12, the new price", "10, the old price", "an error", answer="10, the old price"
     )
 
-    async with lab.diagram("A default read"):
+    async with lab.diagram("An eventual read"):
         await lab.partition("n3")
         await ada.put("price", 12)
-        price = await lab.value(bob, "price")
+        price = await lab.value(bob, "price", consistency="eventual")
     lab.claim(price == 10, f"Bob read {price} after Ada's write of 12 had succeeded.")
     lab.narrate("""
-        This is a stale read. Ada's write is safe on two disks, but a node answers a default read from its own replica
+        This is a stale read. Ada's write is safe on two disks, but a node answers an eventual read from its own replica
         without contacting the others. That is fast, and it works as long as one replica is reachable, but n3 cannot
         know which writes it has missed. It will catch up after the partition heals, which is called eventual
         consistency.
     """)
 
-    lab.heading("A strong read")
+    lab.heading("A strong read, the default")
     lab.narrate("""
-        With `consistency="strong"`, a node needs replies from a majority: two of the three replicas. Any two majorities
-        have a node in common, so the read sees every write that a majority has stored, and thus every default write.
+        A read without options is strong: it needs replies from a majority, two of the three replicas. Any two
+        majorities have a node in common, so the read sees every default write.
     """)
     await lab.guess(
         "The network is still partitioned. What does Bob get now?", "12", "10", "an error", answer="an error"
     )
     async with lab.diagram("Strong reads on both sides of the partition"):
-        price = await lab.value(ada, "price", consistency="strong")
-        refused = await lab.attempt(bob.get("price", consistency="strong", timeout=1))
+        price = await lab.value(ada, "price")
+        refused = await lab.attempt(bob.get("price", timeout=1))
     lab.claim(price == 12 and isinstance(refused, KvError), f"Ada read {price}. Bob got {type(refused).__name__}.")
     lab.narrate("""
         Ada's node compared digests (short summaries of the key's state) with n2. They were equal, so a majority has the
@@ -76,13 +77,13 @@ async def run(lab: Lab) -> None:
     lab.table(
         ("read", "queries", "on an isolated node", "use it for"),
         [
-            ("default", "one replica", "succeeds, but may be stale", "catalogues, feeds, metrics"),
+            ("eventual", "one replica", "succeeds, but may be stale", "catalogues, feeds, metrics"),
             ("session", "one; more if it lags", "fails if it is behind", "a user's own cart or profile"),
-            ("strong", "a majority", "fails", "payments, stock, permissions"),
+            ("strong (default)", "a majority", "fails", "payments, stock, permissions"),
         ],
     )
     lab.example(
-        'await kv.get("price")  # fast, but may be stale',
+        'await kv.get("price", consistency="eventual")  # fast, but may be stale',
         'await kv.session(token).get("price")  # never older than what this session has seen',
-        'await kv.get("price", consistency="strong")  # the latest value on a majority, or an error',
+        'await kv.get("price")  # the latest value on a majority, or an error',
     )

@@ -83,7 +83,7 @@ async def _draw_tickets(lab: Lab) -> None:
     readers = [await lab.client(f"reader at {node}", node) for node in lab.cluster.names]
 
     async def have_caught_up() -> bool:
-        return all([await lab.value(reader, "tickets") == len(numbers) for reader in readers])
+        return all([await lab.value(reader, "tickets", r=1) == len(numbers) for reader in readers])
 
     await lab.until(have_caught_up, "every replica has the last number")
     lab.claim(await have_caught_up(), f"{serving} was restarted, and all three replicas hold {len(numbers)}.")

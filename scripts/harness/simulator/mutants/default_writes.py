@@ -1,11 +1,14 @@
-"""Mutants that weaken the writes of a store with `w = "majority"` (R256, R243)."""
+"""Mutants that weaken the default calls of a store with `w = "majority"` (R256, R243, R265)."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 from kvclient import consistency
 from kvclient.options import Options, StoreSettings
+from kvnode.server import messages as m
+from kvnode.server.cluster.rpc import Rpc
 from kvnode.server.coordinator import admission
 from kvnode.server.coordinator.eventual import conversion
 from kvnode.server.coordinator.strong.rounds import Strong
@@ -27,7 +30,18 @@ def majority_write_is_acknowledged_before_it_is_shown(patch: Patcher) -> None:
 
 
 def shown_commit_is_not_synced(patch: Patcher) -> None:
-    patch.setattr(conversion.Conversion, "_are_upgraded", lambda *arguments: False)
+    send = Rpc.send
+
+    def mutated(rpc: Rpc, nodes: tuple[int, ...], until_s: float, build: Any, *fields: Any) -> None:
+        if build is m.SyncCommit:
+            build, fields = m.ReadBatch, ([(fields[0],)],)
+        send(rpc, nodes, until_s, build, *fields)
+
+    patch.setattr(Rpc, "send", mutated)
+
+
+def default_read_asks_one_replica(patch: Patcher) -> None:
+    patch.setattr(consistency, "read_level", consistency.consistency_level)
 
 
 def default_crdt_change_waits_for_one_replica(patch: Patcher) -> None:

@@ -60,5 +60,5 @@ def dead_waiters_expire_in_turn(patch: Patcher) -> None:
 
 
 def holder_reads_one_replica(patch: Patcher) -> None:
-    """A lock's holder reads at the default level, so it can miss what the previous holder has written (R261)."""
-    patch.setattr(Locks, "is_held_by_caller", lambda locks: False)
+    """A lock's holder whose client reads one replica can miss what the previous holder has written (R261)."""
+    patch.setattr(Locks, "is_any_held", lambda locks: False)

@@ -732,6 +732,13 @@ MUTANTS: Final = (
         replace(RESTORED, changes=2),
     ),
     Mutant(default_writes.default_write_is_sent_as_eventual, "R256", LOST, 120, DEFAULT_WRITES),
+    Mutant(
+        default_writes.default_read_asks_one_replica,
+        "R265",
+        "strong read returned a value that is not chosen",
+        60,
+        DEFAULT_WRITES,
+    ),
     Mutant(default_writes.default_crdt_change_waits_for_one_replica, "R256", LOST, 60, DEFAULT_CHANGES),
     Mutant(
         default_writes.majority_write_is_acknowledged_before_it_is_shown,

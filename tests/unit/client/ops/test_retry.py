@@ -527,7 +527,7 @@ async def test_a_request_is_not_sent_to_a_third_node_after_two_connections_broke
     calls = {
         m.Get: lambda: kv.get("k"),
         m.Mutate: lambda: kv.put("k", 1, consistency="strong"),
-        m.Scan: lambda: anext(kv.scan()),
+        m.Scan: lambda: anext(kv.scan(complete=False)),
     }
     with pytest.raises(kvclient.OutcomeUnknown if kind == m.Mutate else kvclient.InternalError, match="broke while"):
         await calls[kind]()

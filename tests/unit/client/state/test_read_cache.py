@@ -97,10 +97,10 @@ async def test_each_caller_of_a_shared_request_keeps_its_own_timeout(cluster: An
 async def test_a_stronger_read_bypasses_and_replaces_a_weaker_entry(cluster: Any, kv: kvclient.Kv) -> None:
     mine = kv.session()
     for count, (reader, options) in enumerate(
-        [(kv, {}), (kv, {"r": 2}), (mine, {}), (kv, {"consistency": "strong"}), (kv, {"consistency": "strong", "r": 3})]
+        [(kv, {"r": 1}), (kv, {"r": 2}), (mine, {}), (kv, {}), (kv, {"consistency": "strong", "r": 3})]
     ):
         await reader.get("k", max_age=LONG, **options)
-        await kv.get("k", max_age=LONG)
+        await kv.get("k", max_age=LONG, r=1)
         assert reads(cluster) == count + 1
 
 

@@ -392,6 +392,7 @@ async def test_json_is_stored_as_json(client: Client, kv: kvclient.Kv, how: Any)
 
 
 async def test_actor_requests_default_to_strong_consistency(client: Client, cluster: Any) -> None:
+    await init(client, store="users", consistency="eventual")
     partition = {"partitionKey": "app||actor||1"}
     await get(client, "k", metadata=partition)
     assert cluster.requests(m.Get)[-1].strong == 1

@@ -275,11 +275,17 @@ async def test_a_binary_write_to_a_key_named_like_a_route_is_rejected(cluster: A
     assert cluster.requests(m.Write, m.Mutate) == []
 
 
-@pytest.mark.parametrize("word", ["strong", "quorum", "stronk"])
-async def test_a_listing_rejects_consistency_stronger_than_eventual(http: httpx.AsyncClient, word: str) -> None:
+@pytest.mark.parametrize(("word", "is_complete"), [("", True), ("strong", True), ("quorum", True), ("eventual", False)])
+async def test_a_listing_honours_its_consistency(
+    http: httpx.AsyncClient, cluster: Any, word: str, is_complete: bool
+) -> None:
     for how in ({"params": {"consistency": word}}, {"headers": {"consistency": word}}):
-        assert (await http.get("/v1.0/state/s", **how)).status_code == 400
-    assert (await http.get("/v1.0/state/s?consistency=eventual")).status_code == 200
+        assert (await http.get("/v1.0/state/s", **how)).status_code == 200
+    assert {bool(scan.options & m.SCAN_COMPLETE) for scan in cluster.requests(m.Scan)} == {is_complete}
+
+
+async def test_a_listing_rejects_an_unknown_consistency(http: httpx.AsyncClient) -> None:
+    assert (await http.get("/v1.0/state/s?consistency=stronk")).status_code == 400
 
 
 async def test_http_and_grpc_drain_concurrently(cluster: Any) -> None:

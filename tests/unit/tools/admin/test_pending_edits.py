@@ -44,7 +44,7 @@ def test_an_unchanged_file_has_no_edits():
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({"stores": stores(w=2)}, '([stores.default] w: "majority" -> 2, also in 4 other stores): run `kvnode apply`'),
+        ({"stores": stores(w=2)}, '; [stores.default] w: "majority" -> 2, also in 4 other stores): run `kvnode apply`'),
         ({"stores": stores(replicas=2)}, "([stores.default] replicas: 3 -> 2): run `kvnode apply`"),
         ({"nodes": (replace(N1, weight=2.0), *OTHERS)}, "([[nodes]] n1 weight: 1.0 -> 2.0): run `kvnode apply`"),
         ({"nodes": (N1, *OTHERS, NodeConfig("n4", "127.0.0.1", 1))}, "([[nodes]] n4 is added): run `kvnode apply`"),
@@ -62,7 +62,7 @@ def test_an_edit_gets_one_message_with_its_remedy(changes, expected):
 
 
 def test_the_commands_select_the_same_file_and_cluster():
-    assert messages("my file", stores=stores(w=2))[0].endswith("`kvnode apply --config 'my file'`")
+    assert messages("my file", stores=stores(ttl_s=3))[0].endswith("`kvnode apply --config 'my file'`")
     (message,) = messages(data_dir=Path("elsewhere"), undeclared_stores="refuse")
     assert message.endswith("`kvnode down --data-dir .kvnode` and `kvnode up --config cluster.toml --data-dir .kvnode`")
 
@@ -88,7 +88,7 @@ def test_only_an_engine_that_a_node_does_not_use_needs_a_rebuild(engine, count):
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({"stores": stores(ttl_s=60)}, '`kvnode apply`, but first edit the file ([stores.default] w: "majority" -> 2'),
+        ({"stores": stores(ttl_s=60)}, '`kvnode apply`, but first edit the file ([stores.default] r: "majority" -> 1'),
         ({"users": {"ann": UserConfig()}}, "other users than those in effect: run `kvnode reload`"),
         ({"undeclared_stores": "refuse"}, "run `kvnode down` and `kvnode up -w2`"),
         ({"stores": stores(w=3)}, "w: 2 -> 3, also in 4 other stores): run `kvnode apply`"),
