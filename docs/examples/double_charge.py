@@ -25,7 +25,7 @@ def retry(call: Callable[[], Any]) -> Any:
     return call()
 
 
-with kvclient.sync.connect(consistency="strong") as kv:  # KVNODE_URL, or else 127.0.0.1:7401
+with kvclient.sync.connect() as kv:  # KVNODE_URL, or else 127.0.0.1:7401
     account = f"charges/{uuid.uuid4()}"
     for _ in range(ORDERS):
         charges = retry(lambda: kv.incr(account)).value  # the bug: `incr` is not idempotent

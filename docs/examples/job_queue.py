@@ -157,7 +157,7 @@ async def wait(seconds: float) -> None:
 
 async def main() -> None:
     async with kvclient.connect(lazy=True) as kv:  # KVNODE_URL, or else 127.0.0.1:7401
-        jobs = kv.store("jobs", consistency="strong")
+        jobs = kv.store("jobs")
         if len(sys.argv) == 3:
             await submit(jobs, sys.argv[1], float(sys.argv[2]))
             print("submitted", sys.argv[1])

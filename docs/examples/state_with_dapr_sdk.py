@@ -10,21 +10,20 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 from dapr.clients import DaprClient
-from dapr.clients.grpc._state import Concurrency, Consistency, StateOptions
+from dapr.clients.grpc._state import Concurrency, StateOptions
 
 STORE = "statestore"
-STRONG = {"consistency": "strong"}  # get_state has no option for it, so it is sent as metadata
-FIRST_WRITE = StateOptions(consistency=Consistency.strong, concurrency=Concurrency.first_write)
-LAST_WRITE = StateOptions(consistency=Consistency.strong, concurrency=Concurrency.last_write)
+FIRST_WRITE = StateOptions(concurrency=Concurrency.first_write)
+LAST_WRITE = StateOptions(concurrency=Concurrency.last_write)
 WRITERS, ROUNDS = 4, 5
 
 
 def save_get_delete(dapr: DaprClient) -> None:
     dapr.save_state(STORE, "order-3", '{"item": "tea"}', options=LAST_WRITE)
-    found = dapr.get_state(STORE, "order-3", state_metadata=STRONG)
+    found = dapr.get_state(STORE, "order-3")
     print("order-3 is", found.json(), "with the ETag", found.etag)
     dapr.delete_state(STORE, "order-3", options=LAST_WRITE)
-    gone = dapr.get_state(STORE, "order-3", state_metadata=STRONG)
+    gone = dapr.get_state(STORE, "order-3")
     print("after the delete the data is", gone.data)  # empty, and without an ETag: the key does not exist
     assert (gone.data, gone.etag) == (b"", "")
 
@@ -32,7 +31,7 @@ def save_get_delete(dapr: DaprClient) -> None:
 def add_one(dapr: DaprClient, key: str) -> None:
     """Increment a shared counter with compare-and-swap: write with the ETag that was read, and retry on a mismatch."""
     while True:
-        read = dapr.get_state(STORE, key, state_metadata=STRONG)
+        read = dapr.get_state(STORE, key)
         count = int(read.data or b"0")
         try:
             dapr.save_state(STORE, key, str(count + 1), etag=read.etag or None, options=FIRST_WRITE)
@@ -48,7 +47,7 @@ def concurrent_writers(dapr: DaprClient) -> None:
     dapr.delete_state(STORE, "guests", options=LAST_WRITE)
     with ThreadPoolExecutor(WRITERS) as writers:  # unlike a plain thread, it passes errors on
         list(writers.map(lambda _: add_one(dapr, "guests"), range(WRITERS * ROUNDS)))
-    guests = int(dapr.get_state(STORE, "guests", state_metadata=STRONG).data)
+    guests = int(dapr.get_state(STORE, "guests").data)
     print(f"{WRITERS} writers added {ROUNDS} each: guests is {guests}")
     assert guests == WRITERS * ROUNDS
 

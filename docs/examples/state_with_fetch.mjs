@@ -14,11 +14,11 @@ async function request(url, options) {
 
 const save = (item) =>
   request(state, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify([item]) });
-const get = (key) => request(`${state}/${encodeURIComponent(key)}?consistency=strong`);
-const remove = (key) => request(`${state}/${encodeURIComponent(key)}?consistency=strong`, { method: "DELETE" });
+const get = (key) => request(`${state}/${encodeURIComponent(key)}`);
+const remove = (key) => request(`${state}/${encodeURIComponent(key)}`, { method: "DELETE" });
 
 async function saveGetDelete() {
-  await save({ key: "order-5", value: { item: "tea", cents: 1250 }, options: { consistency: "strong" } });
+  await save({ key: "order-5", value: { item: "tea", cents: 1250 } });
   const found = await get("order-5");
   console.log("order-5 is", await found.json(), "with the ETag", found.headers.get("etag"));
   await remove("order-5");

@@ -11,21 +11,20 @@ import random
 import httpx
 
 STATE = os.environ.get("DAPR_HTTP_ENDPOINT", "http://127.0.0.1:3500") + "/v1.0/state/statestore"
-STRONG = {"consistency": "strong"}
 WRITERS, ROUNDS = 4, 5
 
 
 async def get(http: httpx.AsyncClient, key: str) -> httpx.Response:
     """Read a key. An error must not count as a missing key."""
-    return (await http.get(f"{STATE}/{key}", params=STRONG)).raise_for_status()
+    return (await http.get(f"{STATE}/{key}")).raise_for_status()
 
 
 async def save_get_delete(http: httpx.AsyncClient) -> None:
-    order = {"key": "order-2", "value": {"item": "tea", "cents": 1250}, "options": STRONG}
+    order = {"key": "order-2", "value": {"item": "tea", "cents": 1250}}
     (await http.post(STATE, json=[order])).raise_for_status()
     found = await get(http, "order-2")
     print("order-2 is", found.json(), "with the ETag", found.headers["etag"])
-    (await http.delete(f"{STATE}/order-2", params=STRONG)).raise_for_status()
+    (await http.delete(f"{STATE}/order-2")).raise_for_status()
     gone = await get(http, "order-2")
     print("after the delete the status is", gone.status_code)  # 204: the key does not exist
     assert gone.status_code == 204
@@ -47,7 +46,7 @@ async def add_one(http: httpx.AsyncClient, key: str) -> None:
 
 
 async def concurrent_writers(http: httpx.AsyncClient) -> None:
-    (await http.delete(f"{STATE}/visitors", params=STRONG)).raise_for_status()
+    (await http.delete(f"{STATE}/visitors")).raise_for_status()
 
     async def writer() -> None:
         for _ in range(ROUNDS):
@@ -60,7 +59,7 @@ async def concurrent_writers(http: httpx.AsyncClient) -> None:
 
 
 async def create_if_absent(http: httpx.AsyncClient) -> None:
-    (await http.delete(f"{STATE}/captain", params=STRONG)).raise_for_status()
+    (await http.delete(f"{STATE}/captain")).raise_for_status()
     items = [{"key": "captain", "value": name, "options": {"concurrency": "first-write"}} for name in ("ada", "bob")]
     responses = await asyncio.gather(*(http.post(STATE, json=[item]) for item in items))
     statuses = sorted(response.status_code for response in responses)

@@ -17,13 +17,13 @@ WRITERS, ROUNDS = 4, 5
 
 
 def save_get_delete() -> None:
-    order = {"key": "order-1", "value": {"item": "tea", "cents": 1250}, "options": {"consistency": "strong"}}
+    order = {"key": "order-1", "value": {"item": "tea", "cents": 1250}}
     requests.post(STATE, json=[order]).raise_for_status()
-    found = requests.get(f"{STATE}/order-1", params={"consistency": "strong"})
+    found = requests.get(f"{STATE}/order-1")
     found.raise_for_status()
     print("order-1 is", found.json(), "with the ETag", found.headers["ETag"])
-    requests.delete(f"{STATE}/order-1", params={"consistency": "strong"}).raise_for_status()
-    gone = requests.get(f"{STATE}/order-1", params={"consistency": "strong"})
+    requests.delete(f"{STATE}/order-1").raise_for_status()
+    gone = requests.get(f"{STATE}/order-1")
     gone.raise_for_status()
     print("after the delete the status is", gone.status_code)  # 204: the key does not exist
     assert gone.status_code == 204
@@ -32,7 +32,7 @@ def save_get_delete() -> None:
 def add_one(key: str) -> None:
     """Increment a shared counter with compare-and-swap: write with the ETag that was read, and retry on a mismatch."""
     while True:
-        read = requests.get(f"{STATE}/{key}", params={"consistency": "strong"})
+        read = requests.get(f"{STATE}/{key}")
         read.raise_for_status()  # an error must not count as a missing key
         count = read.json() if read.status_code == 200 else 0
         item = {"key": key, "value": count + 1, "options": {"concurrency": "first-write"}}
@@ -47,10 +47,10 @@ def add_one(key: str) -> None:
 
 
 def concurrent_writers() -> None:
-    requests.delete(f"{STATE}/visits", params={"consistency": "strong"}).raise_for_status()
+    requests.delete(f"{STATE}/visits").raise_for_status()
     with ThreadPoolExecutor(WRITERS) as writers:  # unlike a plain thread, it passes errors on
         list(writers.map(add_one, ["visits"] * WRITERS * ROUNDS))
-    total = requests.get(f"{STATE}/visits", params={"consistency": "strong"})
+    total = requests.get(f"{STATE}/visits")
     total.raise_for_status()
     visits = total.json()
     print(f"{WRITERS} writers added {ROUNDS} each: visits is {visits}")
@@ -58,7 +58,7 @@ def concurrent_writers() -> None:
 
 
 def create_if_absent() -> None:
-    requests.delete(f"{STATE}/leader", params={"consistency": "strong"}).raise_for_status()
+    requests.delete(f"{STATE}/leader").raise_for_status()
     statuses = []
     for name in ("ada", "bob"):
         item = {"key": "leader", "value": name, "options": {"concurrency": "first-write"}}

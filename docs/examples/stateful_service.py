@@ -12,18 +12,17 @@ import requests
 
 STORE = os.environ.get("DAPR_HTTP_ENDPOINT", "http://127.0.0.1:3500") + "/v1.0/state/redis-store"
 SEATS = f"{STORE}/seats"
-STRONG = {"consistency": "strong"}
 DONE, CONFLICT = 204, 409
 ATTEMPTS = 20
 
 
 def save(seats: int) -> None:
-    requests.post(STORE, json=[{"key": "seats", "value": seats, "options": STRONG}]).raise_for_status()
+    requests.post(STORE, json=[{"key": "seats", "value": seats}]).raise_for_status()
 
 
 def load() -> tuple[int, str]:
     """Return the number of free seats, and the ETag of that version."""
-    found = requests.get(SEATS, headers=STRONG)
+    found = requests.get(SEATS)
     found.raise_for_status()
     return found.json(), found.headers["ETag"]
 
@@ -46,12 +45,12 @@ def book(count: int) -> None:
 
 
 save(40)
-print("1. a strong save has reached a majority")
+print("1. a save has reached a majority")
 
-print("2. a strong get returns", load()[0])
+print("2. a get returns", load()[0])
 
-requests.delete(SEATS, headers=STRONG).raise_for_status()
-print("3. after a strong delete, a get returns", requests.get(SEATS, headers=STRONG).text or "nothing")
+requests.delete(SEATS).raise_for_status()
+print("3. after a delete, a get returns", requests.get(SEATS).text or "nothing")
 
 save(40)
 _, old = load()

@@ -64,7 +64,7 @@ async def request(handler: Callable[..., Awaitable[Any]], *arguments: Any) -> An
 
 async def main() -> None:
     async with kvclient.connect(lazy=True) as kv:  # KVNODE_URL, or else 127.0.0.1:7401
-        logins = kv.store("logins", consistency="strong")  # a logout takes effect on every server at once
+        logins = kv.store("logins")
         cookie = await request(log_in, logins, "ada")
         await asyncio.gather(
             request(change, logins, cookie, order("tea", 2)),

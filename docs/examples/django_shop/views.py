@@ -9,14 +9,14 @@ from django.views.decorators.http import require_POST
 import kvclient.integrations.limits  # registers kvnode:// with `limits`
 import kvclient.sync
 
-kv = kvclient.sync.connect(consistency="strong", lazy=True)
+kv = kvclient.sync.connect(lazy=True)
 storage = limits.storage.storage_from_string("kvnode:///limits")
 limiter = limits.strategies.MovingWindowRateLimiter(storage)
 LOGINS = limits.parse("10/hour")
 
 
 def list_stock():
-    return {item.key.removeprefix("stock/"): item.value for item in kv.scan("stock/", complete=True)}
+    return {item.key.removeprefix("stock/"): item.value for item in kv.scan("stock/")}
 
 
 def home(request):

@@ -51,7 +51,7 @@ class Stores:
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    async with kvclient.connect(consistency="strong") as kv:
+    async with kvclient.connect() as kv:
         app.state.stores = Stores(
             logins=kv.store("logins", model=Login),
             orders=kv.store("orders", model=Order),
