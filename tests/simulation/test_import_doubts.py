@@ -32,7 +32,7 @@ def expired(key):
 
 
 async def run(kv, *rows, column="expiresAt", level="strong", progress=None, code=0):
-    reading = formats.ReadOptions(columns=Columns(values=("value",), expiry=column))
+    reading = formats.ReadOptions(columns=Columns(values=("value",), expiry=column, data=("expiresAt",)))
     file = io.BytesIO("\n".join(map(json.dumps, rows)).encode())
     job = importer.ImportJob("-", "default", True, 5.0, level, 4, False, None, again=False, allow_repeats=True)
     source = formats.read(file, "-", reading, 1000, print)

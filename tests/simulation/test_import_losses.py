@@ -170,3 +170,13 @@ async def test_the_ttl_of_the_command_yields_to_that_of_an_entry(world):
     kv = await kvclient.connect(world.addresses)
     await run(kv, '{"key":"a","value":1}\n{"key":"b","value":1,"expires_at":null}', ttl=3600)
     assert await hours_left(kv) == {"a": 1, "b": None}
+
+
+@in_a_cluster
+async def test_an_unexplained_expiry_field_in_a_stream_stops_even_with_keep_going(world):
+    kv = await kvclient.connect(world.addresses)
+    records = [ORDERS[0], ORDERS[1] | {"ttl": 1_500_000_000}, ORDERS[3]]
+    report = await run(kv, "\n".join(map(json.dumps, records)), "PK", keep_going=True)
+    assert (report.exit_code, await contents(kv)) == (2, {"ada": "1"})
+    assert "incomplete" in report.conclude()
+    assert "--data-column" in report.conclude()

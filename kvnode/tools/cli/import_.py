@@ -91,6 +91,13 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
     help="Column or field that holds the key's expiry, as a Unix time or an ISO 8601 time. Expired rows are skipped.",
 )
 @click.option(
+    "--data-column",
+    metavar="NAME",
+    multiple=True,
+    help="Column or field that is ordinary data, although it is named like an expiry, as ttl or expires_at are. May be"
+    " repeated.",
+)
+@click.option(
     "--ttl",
     type=Duration("never"),
     callback=_checked_ttl,
@@ -161,6 +168,7 @@ def import_(
     key_column: tuple[str, ...],
     value_column: tuple[str, ...],
     expiry_column: str | None,
+    data_column: tuple[str, ...],
     delimiter: str | None,
     no_header: bool,
     quoting: str | None,
@@ -186,6 +194,9 @@ def import_(
     time (null means never), and lines that have already expired are skipped. Keys that are not in the file are left
     unchanged. So is the key of an expired line, which is reported, unless this run wrote it.
 
+    If a column or field is named like an expiry, such as "ttl", the import stops until --expiry-column or --data-column
+    says what it means.
+
     To copy keys to another prefix, run `kvnode export old/ | kvnode import - --strip-prefix old/ --add-prefix new/`.
 
     Progress is saved in FILE.kvnode-import. After an interruption, run the same command again to resume. After a crash,
@@ -198,10 +209,15 @@ def import_(
     """
     from kvnode.tools.bulk.importing import formats, importer, tables
 
+    if expiry_column is not None and expiry_column.casefold() in map(str.casefold, data_column):
+        raise click.UsageError(
+            "--expiry-column and --data-column name the same column; to store the expiry in the value too, name it with"
+            " --value-column"
+        )
     tried_s = cluster.timeout or cluster.target.options.get("timeout", importer.TIMEOUT_S)
     others = click.get_current_context().get_parameter_source("store") is not ParameterSource.COMMANDLINE
     columns = tables.Columns(
-        tuple(dict.fromkeys(key_column)), value_column, not no_header, quoting, expiry_column, delimiter
+        tuple(dict.fromkeys(key_column)), value_column, not no_header, quoting, expiry_column, delimiter, data_column
     )
     choices["reading"] = formats.ReadOptions(format_, encoding, kind, columns, match, convert, serializer)
     job = importer.ImportJob(file=file, store=cluster.store, allows_other_stores=others, timeout=tried_s, **choices)

@@ -1,4 +1,4 @@
-"""Read expiry times from a column of a table or a field of records, and notice such a column if it is not used.
+"""Read expiry times from a column of a table or a field of records, and refuse such a column if it is not used.
 
 A number is a Unix time only if it has the digits of one: 10 for seconds or 13 for milliseconds, which covers the years
 2001 to 2286. Read as a time, a duration such as 3600 or a date such as 20301231 would drop its row as long expired.
@@ -8,6 +8,7 @@ The other numbers that are accepted are those with which programs say "never".
 from __future__ import annotations
 
 import re
+import shlex
 import time
 from collections.abc import Iterable
 from decimal import Decimal
@@ -30,6 +31,10 @@ _NEVER_DATES = ("0001-01-01", "9999-12-31")
 """The dates of Go's zero time and of SQL's last day. They mean never in any zone, and so also without one."""
 _YEAR_9999_S = 253_370_764_800
 _DAY_S = 86_400
+
+
+class UnexplainedExpiry(InvalidRequest):
+    """The input has a column that is named like an expiry, and no option says what it means."""
 
 
 def parse(column: str, text: str) -> int | None:
@@ -69,15 +74,22 @@ def likely_field(missing: str, names: Iterable[str]) -> str | None:
     return next((name for name in short if _is_named_like_an_expiry(name) or _is_spelled_like(missing, name)), None)
 
 
-def notice_of_unused(names: Iterable[str]) -> str:
-    """Return a notice about the first of `names` that is named like an expiry, or "" if there is none."""
-    for name in names:
-        if len(name) <= _NAME_CHARS_MAX and _is_named_like_an_expiry(name):
-            return (
-                f"{as_json(name)} is not used as an expiry, so even expired rows are imported, with the store's TTL;"
-                " if it holds expiry times, name it with --expiry-column"
-            )
-    return ""
+def unexplained(names: Iterable[str], data: Iterable[str]) -> list[str]:
+    """Return those of `names` that are named like an expiry, unless `data` lists them as ordinary data."""
+    suspects = [name for name in names if len(name) <= _NAME_CHARS_MAX and _is_named_like_an_expiry(name)]
+    return [name for name in suspects if name.casefold() not in map(str.casefold, data)]
+
+
+def refuse_unexplained(names: Iterable[str], data: Iterable[str]) -> None:
+    """Raise `UnexplainedExpiry` if an import that has no expiry column meets a column that is named like one."""
+    if suspects := unexplained(names, data):
+        name = shlex.quote(as_json(suspects[0])[1:-1] if not suspects[0].isprintable() else suspects[0])
+        others = f"; the same goes for {jsonl.field_names(suspects[1:])}" if suspects[1:] else ""
+        raise UnexplainedExpiry(
+            f"{as_json(suspects[0])} is named like an expiry, and ignoring it would import expired rows as valid; pass"
+            f" --expiry-column {name} if it says when a row expires, or --data-column {name} if it is ordinary"
+            f" data{others}"
+        )
 
 
 @lru_cache(maxsize=1024)

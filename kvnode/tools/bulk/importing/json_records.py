@@ -34,12 +34,12 @@ class RecordParser:
             )
         if not columns.keys and not columns.values:  # the lines of an export would become objects with a field "value"
             raise InvalidRequest(
-                "in a JSON file, --expiry-column applies to records; also pass --key-column NAME, or --value-column"
-                ' value if they have "key" and "value"'
+                "in a JSON file, --expiry-column and --data-column apply to records; also pass --key-column NAME, or"
+                ' --value-column value if they have "key" and "value"'
             )
         self._expiry = columns.expiry
         self._note = note
-        self._has_noted_unused = False
+        self._data = columns.data
         self._keys = columns.keys or ("key",)
         self._values = columns.values
         self._value_bytes_max = value_bytes_max
@@ -98,9 +98,8 @@ class RecordParser:
             )
         if self._expiry is not None:
             self._note(f"some records have no field {jsonl.field_names([self._expiry])}, and get the default TTL")
-        elif not self._has_noted_unused and (unused := expiry.notice_of_unused(self._other_names)):
-            self._has_noted_unused = True
-            self._note(unused)
+        else:
+            expiry.refuse_unexplained(self._other_names, self._data)
         return line
 
     def _find_expiry(self, names: list[str]) -> int | None:
@@ -127,6 +126,8 @@ class RecordParser:
         used = {names[_index(names, name)] for name in (*self._keys, *self._values)}
         if (expiry_at := self._find_expiry(names)) is not None:
             used.add(names[expiry_at])
+        elif self._expiry is None:
+            expiry.refuse_unexplained(names, (*self._keys, *self._data))
         return msgspec.json.encode({name: fields[name] for name in used})
 
 

@@ -62,6 +62,8 @@ class Columns(NamedTuple):
     """The column that holds each key's expiry time."""
     delimiter: str | None = None
     """The character between cells, or None to detect it."""
+    data: tuple[str, ...] = ()
+    """The columns that are ordinary data, although they are named like an expiry."""
 
     def reader(self, lines: Iterable[str], delimiter: str, **dialect: Any) -> Any:
         """Return a `csv.reader` of `lines` with this quoting."""
@@ -313,6 +315,9 @@ class TableReader:
             self._kind = self._content
         if len(self._values) > 1 and kind == "bytes":
             raise InvalidRequest("--as bytes needs a single value column; choose one with --value-column NAME")
+        if self._expiry is None and "expires_at" not in self._attributes:
+            not_keys = (name for at, name in enumerate(header.names) if at not in self._keys)
+            expiry.refuse_unexplained(not_keys, columns.data)
 
     def describe(self) -> str:
         """Return a text for the user that says which columns become the key and the value."""
@@ -340,10 +345,6 @@ class TableReader:
             self._note(f"the lines above the header in line {header.line} are not imported")
         for doubt in header.doubts:
             self._note(doubt)
-        if self._expiry is None and "expires_at" not in self._attributes:
-            others = (name for at, name in enumerate(header.names) if at not in self._keys)
-            if unused := expiry.notice_of_unused(others):
-                self._note(unused)
         csv.field_size_limit(max(csv.field_size_limit(), self._row_bytes_max))
         reader = self._columns.reader(
             self._lines(stream), header.delimiter, skipinitialspace=header.is_padded, strict=True

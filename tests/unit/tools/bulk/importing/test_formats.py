@@ -745,14 +745,24 @@ def test_an_expiry_that_is_not_clearly_a_time_is_refused(form, cell):
 
 
 @FORMS
-@pytest.mark.parametrize(
-    ("name", "notices"), [("ttl", 1), ("sessionTTL", 1), ("ExpiresAt", 1), ("expires_at", 1), ("bottle", 0)]
-)
-def test_an_unused_column_that_is_named_like_an_expiry_is_stored_with_a_notice(form, name, notices):
-    _, (line,), notes = read(logins(form, name, 1893456000), columns=BY_ID)
+@pytest.mark.parametrize("name", ["ttl", "sessionTTL", "ExpiresAt", "expires_at"])
+def test_a_column_that_is_named_like_an_expiry_is_refused_until_an_option_explains_it(form, name):
+    with pytest.raises(InvalidRequest, match=f"--expiry-column {name} .* or --data-column {name} "):
+        read(logins(form, name, 1893456000), columns=BY_ID._replace(data=("user",)))
+    _, (line,), _ = read(logins(form, name, 1893456000), columns=BY_ID._replace(data=(name.upper(),)))
     assert line.expires_ms is None
     assert name in json.loads(line.value)
-    assert sum("--expiry-column" in note for note in notes) == notices
+
+
+@FORMS
+def test_a_name_that_only_contains_the_letters_of_ttl_is_ordinary_data(form):
+    assert "bottle" in values(logins(form, "bottle", 1), columns=BY_ID)["a"]
+
+
+def test_an_expiry_field_is_refused_in_a_record_that_is_too_large_with_its_unused_fields():
+    record = json.dumps([{"id": "a", "user": "ada", "photo": "x" * LIMIT, "ttl": 1}])
+    with pytest.raises(InvalidRequest, match="--data-column ttl"):
+        read(record, columns=BY_ID._replace(values=("user",)))
 
 
 def test_a_mistyped_expiry_column_does_not_go_unnoticed():
