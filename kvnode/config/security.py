@@ -7,7 +7,7 @@ settings.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
@@ -97,8 +97,8 @@ def users_digest(users: Mapping[str, UserConfig]) -> str:
     return sha256(repr(ordered).encode()).hexdigest()[:16]
 
 
-def check_users(security: SecurityConfig, users: Mapping[str, UserConfig]) -> None:
-    """Raise ConfigError if the users are invalid, or inconsistent with the [security] table."""
+def check_users(security: SecurityConfig, users: Mapping[str, UserConfig], stores: Container[str]) -> None:
+    """Raise ConfigError if the users are invalid, or inconsistent with the [security] table or the `stores`."""
     if security.clients != "users":
         if users:
             raise ConfigError(
@@ -119,7 +119,7 @@ def check_users(security: SecurityConfig, users: Mapping[str, UserConfig]) -> No
                     f"[users.{name}] token_sha256 is not a SHA-256 hash in hex; `kvnode token {name}` prints one"
                 )
         for rule in user.may:
-            _check_rule(name, rule)
+            _check_rule(name, rule, stores)
     if (duplicate := first_duplicate(digest for user in users.values() for digest in user.token_sha256)) is not None:
         both = " and ".join(name for name, user in users.items() if duplicate in user.token_sha256)
         raise ConfigError(f"{both} have the same token; create one for each user with `kvnode token NAME`")
@@ -133,7 +133,7 @@ def check_user_name(name: str) -> None:
         )
 
 
-def _check_rule(user: str, rule: Rule) -> None:
+def _check_rule(user: str, rule: Rule, declared: Container[str]) -> None:
     if rule.do in ("admin", "backup"):
         if rule.store or rule.prefix:
             kind = "an admin" if rule.do == "admin" else "a backup"
@@ -142,4 +142,14 @@ def _check_rule(user: str, rule: Rule) -> None:
         raise ConfigError(
             f'[users.{user}] may: "{rule.store}" is not a valid store name; expected 1 to {STORE_BYTES_MAX} bytes of'
             " UTF-8 without NUL"
+        )
+    elif "*" in rule.store and rule.store not in declared:
+        raise ConfigError(
+            f'[users.{user}] may: store = "{rule.store}" is not a pattern, and would allow only a store with exactly'
+            ' that name; write one rule for each store, or allow everything in all stores with { do = "admin" }'
+        )
+    elif rule.prefix.endswith("*"):
+        raise ConfigError(
+            f'[users.{user}] may: prefix = "{rule.prefix}" is not a pattern, and would allow only keys that contain the'
+            " star; remove the star, because a rule covers all keys that start with its prefix"
         )

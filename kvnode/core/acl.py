@@ -38,6 +38,10 @@ class User(NamedTuple):
         """Return whether any of the user's rules covers keys in `store`."""
         return any(name_prefix.startswith(f"{store}\0".encode()) or not name_prefix for name_prefix in self.readable)
 
+    def sees_store(self, store: str) -> bool:
+        """Return whether the user may learn that `store` exists. Every client needs the default store's settings."""
+        return self.may_back_up or store == "default" or self.has_store_access(store)
+
     def sees_store_metrics(self, store: str) -> bool:
         """Return whether the user gets the metrics of `store`, which include its size (S14).
 

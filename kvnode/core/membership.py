@@ -410,8 +410,8 @@ def describe_loss(epoch: Epoch, dead: tuple[int, ...]) -> str:
 # -- Status output
 
 
-def describe(epoch: Epoch) -> str:
-    """Describe the membership change in progress, for example "n4 joins"."""
+def describe(epoch: Epoch, *, names_setting: bool = True) -> str:
+    """Describe the membership change in progress, for example "n4 joins". A changed setting may name a store."""
     if epoch.next is None:
         return "no membership change in progress"
     old, new = ({node.node_id: node for node in ring.nodes} for ring in (epoch.ring, epoch.next))
@@ -427,7 +427,8 @@ def describe(epoch: Epoch) -> str:
             changes.append(f"{node.id} replaces {before}" if before != node.id else f"{node.id} is replaced")
     changes += [f"{name} leaves" for name in places.values()]
     if not changes and (found := epoch.ring.difference(epoch.next)):
-        changes = [f"replicas or weights change ({found.field} = {found.now}, not {found.was})"]
+        setting = f" ({found.field} = {found.now}, not {found.was})" if names_setting else ""
+        changes = [f"replicas or weights change{setting}"]
     if any(node.host != old[key].host for key, node in new.items() if key in old) and epoch.next.has_hosts:
         changes.append("replicas spread over hosts")
     return ", ".join(changes) or "nothing changes"

@@ -6,6 +6,7 @@ from collections.abc import Container, Mapping
 
 from kvclient.wire.admin_replies import ChangeReply, RingMember
 from kvnode.core import membership, placement
+from kvnode.core.acl import User
 from kvnode.core.failure_domains import Location, critical_domains, host_name
 from kvnode.core.membership import Candidate, ChangeRejected, Epoch
 from kvnode.core.quorum import Quorums
@@ -14,9 +15,13 @@ from kvnode.core.ring import RingNode, RingRecord, get_ring
 Addresses = Mapping[str, tuple[str, int]]
 
 
-def describe(epoch: Epoch, up: Container[str], addresses: Addresses) -> ChangeReply:
-    """Describe `epoch`, given the names of the nodes that are up and the current addresses."""
+def describe(epoch: Epoch, up: Container[str], addresses: Addresses, user: User | None = None) -> ChangeReply:
+    """Describe `epoch`, given the names of the nodes that are up and the current addresses.
+
+    The result names only the stores that `user` may see (S6).
+    """
     ring = epoch.next or epoch.ring
+    hidden = {name for name in (*epoch.ring.stores, *ring.stores) if user is not None and not user.sees_store(name)}
     shares = membership.partition_counts(ring)
     nodes = []
     for node, state, stays in membership.roles(epoch):
@@ -37,9 +42,9 @@ def describe(epoch: Epoch, up: Container[str], addresses: Addresses) -> ChangeRe
     return {
         "epoch": epoch.number,
         "is_joint": epoch.is_joint,
-        "what": membership.describe(epoch),
+        "what": membership.describe(epoch, names_setting=not hidden),
         "partitions": epoch.ring.partitions,
-        "stores": {name: list(sizes) for name, sizes in ring.stores.items()},
+        "stores": {name: list(sizes) for name, sizes in ring.stores.items() if name not in hidden},
         "nodes": nodes,
         "critical": _critical_domains(epoch),
         "is_spread": placement.is_spread(ring, addresses),

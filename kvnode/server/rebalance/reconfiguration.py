@@ -15,13 +15,14 @@ from __future__ import annotations
 
 from itertools import chain
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from kvclient.wire import codes
 from kvclient.wire.admin_replies import ChangeReply
 from kvclient.wire.status import CATCHING_UP, DISK_FULL, SLOW_LOOP
 from kvclient.wire.values import NO_VERSION, TAG_BYTES, Ballot, content_pack
 from kvnode.core import membership, placement, ring_description
+from kvnode.core.acl import User
 from kvnode.core.membership import Candidate, ChangeRejected, Epoch, NothingToChange
 from kvnode.core.model.operation import APPLIED, CHECK_ABSENT, CONFLICT, NOT_APPLIED, Edit, Operation, Result
 from kvnode.core.model.version import is_ballot
@@ -29,6 +30,7 @@ from kvnode.core.ring import RingNode, RingRecord
 from kvnode.server import messages as m
 from kvnode.server.cluster.epochs import Epochs, parse_decision
 from kvnode.server.cluster.identity import Identities, describe_other_types
+from kvnode.server.cluster.peers import ClientLink
 from kvnode.server.cluster.rpc import EXPIRED, NEXT_REPLY, Inbox, Reply, Rpc, RpcTable, Steps, Waiting
 from kvnode.server.cluster.timings import HURRIED_REPORT_S, REPORT_S
 from kvnode.server.cluster.view import ring_key
@@ -171,7 +173,8 @@ class Reconfiguration:
             if failure:
                 request.reply(m.Result(request.number, ChangeReply(refused=failure)))
                 return
-        request.reply(m.Result(request.number, self._describe(after, reports)))
+        user = cast(ClientLink, request.link).user
+        request.reply(m.Result(request.number, self._describe(after, reports, user)))
 
     def _next(self, epoch: Epoch, reports: Reports, change: m.ChangeMembership) -> Epoch:
         """Return the epoch that results from `change`. Raises ChangeRejected if the change is not allowed."""
@@ -305,11 +308,11 @@ class Reconfiguration:
                 found[candidate.id] = Candidate(candidate, (host, port)), silent_s
         return found
 
-    def _describe(self, epoch: Epoch, reports: Reports) -> ChangeReply:
+    def _describe(self, epoch: Epoch, reports: Reports, user: User | None) -> ChangeReply:
         """Return the description of a ring and its progress that the CLI displays."""
         addresses = epoch.addresses if epoch.is_joint else self._addresses(epoch)
         return {
-            **ring_description.describe(epoch, reports, addresses),
+            **ring_description.describe(epoch, reports, addresses, user),
             "progress": {name: {field: report.get(field, 0) for field in _SHOWN} for name, report in reports.items()},
             "waits_for": self._waits_for(epoch, reports),
             "candidates": {

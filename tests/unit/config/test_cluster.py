@@ -161,6 +161,9 @@ def test_users_round_trip_through_toml(tmp_path: Path) -> None:
         (USERS + '[users.x]\nmay = [{ do = "read" }]\n', '[users.x] may: "" is not a valid store name'),
         (USERS + '[users.x]\nmay = [{ do = "read", store = "a\\u0000b" }]\n', "is not a valid store name"),
         (USERS + '[users.x]\nmay = [{ do = "admin", store = "a" }]\n', "remove store and prefix"),
+        (USERS + '[users.x]\nmay = [{ do = "write", store = "*" }]\n', 'in all stores with { do = "admin" }'),
+        (USERS + '[users.x]\nmay = [{ do = "read", store = "eu-*" }]\n', "write one rule for each store"),
+        (USERS + '[users.x]\nmay = [{ do = "read", store = "a", prefix = "eu-*" }]\n', "remove the star"),
         (USERS + '[users.x]\nmay = [{ do = "all" }]\n', 'expected "read" or "write" or "admin"'),
         (USERS + "[users.x]\nmy = []\n", 'did you mean "may"?'),
         (GOOD_LISTEN, '"n1" listen = "0.0.0.0" is reachable from other machines, but [security] clients = "local"'),
@@ -169,6 +172,11 @@ def test_users_round_trip_through_toml(tmp_path: Path) -> None:
 def test_unsafe_or_invalid_security_settings_are_rejected(tmp_path: Path, text: str, expected: str) -> None:
     """S4-S6"""
     assert expected in refusal(tmp_path, text if text is GOOD_LISTEN else GOOD + text)
+
+
+def test_a_rule_may_name_a_declared_store_or_a_prefix_with_a_literal_star(tmp_path: Path) -> None:
+    rule = '[users.x]\nmay = [{ do = "read", store = "a*", prefix = "*/" }]\n[stores."a*"]\n'
+    assert load(tmp_path, GOOD + USERS + rule).users["x"].may[0].store == "a*"
 
 
 def test_local_cluster_beyond_the_last_port_is_rejected() -> None:

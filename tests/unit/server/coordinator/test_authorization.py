@@ -10,7 +10,9 @@ from support.world import Call, World
 
 from kvclient.wire import codes
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
+from kvnode.core import ring_description
 from kvnode.core.acl import User, make_user
+from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
 from kvnode.server.coordinator.authorization import Authorizer
 from kvnode.server.security.audit import Audit
@@ -196,3 +198,15 @@ def test_the_audit_log_names_the_kind_of_each_write(caplog: pytest.LogCaptureFix
         *("put", "delete", "remove", "invalid", "timestamp"),
     ]
     assert events[0] == {"event": "write", "user": "shop", "address": "127.0.0.1", "store": "orders", "key": "eu-1"}
+
+
+@pytest.mark.parametrize("is_changing", [False, True])
+def test_the_description_of_the_ring_names_only_the_stores_that_the_user_sees(is_changing: bool) -> None:
+    epoch = World().hosts[0].node.view.membership
+    sizes = epoch.ring.stores["default"]
+    epoch = epoch._replace(ring=epoch.ring._replace(stores={"default": sizes, "orders": sizes, "merger": sizes}))
+    if is_changing:
+        epoch = epoch._replace(next=epoch.ring._replace(stores={**epoch.ring.stores, "merger": Quorums(1, 1, 1)}))
+    for rule, is_named in ((("read", "orders", "eu-"), False), (("backup", "", ""), True)):
+        reply = ring_description.describe(epoch, (), epoch.addresses, make_user("shop", [rule]))
+        assert ("merger" in str(reply), {"default", "orders"} <= reply["stores"].keys()) == (is_named, True)
