@@ -12,7 +12,7 @@ from google.protobuf import message_factory
 from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 
-from kvnode.dapr.protos import pool
+from kvnode.dapr.protos import components_pb2, pool, runtime_pb2
 
 DETAILS = "grpc-status-details-bin"
 
@@ -57,7 +57,8 @@ class Client:
         self.channel = channel
         self.service = service
         self.metadata = dict(metadata or {})
-        self._methods = pool.get_methods(service)
+        self.file = (runtime_pb2 if ".runtime." in service else components_pb2).DESCRIPTOR
+        self._methods = pool.get_methods(self.file, service)
 
     def using(self, **metadata: str) -> Client:
         named = {name.replace("_", "-"): text for name, text in metadata.items()}

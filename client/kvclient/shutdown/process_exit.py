@@ -125,4 +125,6 @@ class _ExitHandler:
                 _park_all()
 
 
-atexit.register(_ExitHandler())
+def register() -> None:
+    """Register the exit handler. `kvclient` calls this once, when it is imported."""
+    atexit.register(_ExitHandler())

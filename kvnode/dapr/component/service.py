@@ -113,9 +113,9 @@ class Component:
         transactions = {"Transact": Route(self.transact, Call.TRANSACTION)}
         sizes = {"MultiMaxSize": _constant_route(components_pb2.MultiMaxSizeResponse(max_size=OPERATIONS_MAX))}
         return [
-            Service(STATE_STORE, state, admission, make_fault),
-            Service(TRANSACTIONS, transactions, admission, make_fault),
-            Service(MULTI_MAX_SIZE, sizes, admission, make_fault),
+            Service(components_pb2.DESCRIPTOR, STATE_STORE, state, admission, make_fault),
+            Service(components_pb2.DESCRIPTOR, TRANSACTIONS, transactions, admission, make_fault),
+            Service(components_pb2.DESCRIPTOR, MULTI_MAX_SIZE, sizes, admission, make_fault),
         ]
 
     async def init(self, request: components_pb2.InitRequest, caller: Caller) -> components_pb2.InitResponse:

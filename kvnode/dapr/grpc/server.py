@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 import grpc
-from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2
 
@@ -110,6 +110,7 @@ class Service(grpc.GenericRpcHandler):
 
     def __init__(
         self,
+        file: FileDescriptor,
         name: str,
         routes: Mapping[str, Route],
         admission: Admission,
@@ -119,13 +120,13 @@ class Service(grpc.GenericRpcHandler):
         account_refusal: Callable[[str], Awaitable[str]] | None = None,
         unimplemented_message: str = "",
     ) -> None:
-        """Create the gRPC service `name`. `routes` maps method names to their handlers.
+        """Create the gRPC service `name`, which `file` declares. `routes` maps method names to their handlers.
 
         `account_refusal` gets the address of each caller, and returns the reason to refuse its account, or "".
         If `unimplemented_message` is set, a call of any other method fails with that message.
         """
         self._prefix = f"/{name}/"
-        methods = pool.get_methods(name)
+        methods = pool.get_methods(file, name)
         self._admission = admission
         self._make_fault = make_fault
         self._token = token.encode()

@@ -271,6 +271,7 @@ async def serving(
         raise AddressError(reason) from error
     accounts = settings.accounts
     service = Service(
+        runtime_pb2.DESCRIPTOR,
         SERVICE,
         runtime.routes(),
         admission,

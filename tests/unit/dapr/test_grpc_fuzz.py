@@ -92,7 +92,7 @@ def mangle(raw: bytes, rng: random.Random) -> bytes:
 
 async def attack(client: Client, seed: int) -> None:
     rng = random.Random(seed)
-    for name, method in pool.get_methods(client.service).items():
+    for name, method in pool.get_methods(client.file, client.service).items():
         for number in range(0 if method.server_streaming else MESSAGES_PER_CALL):  # a subscription never ends
             raw = fill_randomly(pool.request_class(method)(), rng).SerializeToString()
             if number % 3 == 0:

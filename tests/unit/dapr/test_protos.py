@@ -68,7 +68,7 @@ def test_option_enums_have_the_same_numbers_in_both_services() -> None:
     ],
 )
 def test_component_services_have_the_methods_that_a_sidecar_calls(service: str, calls: str) -> None:
-    assert set(pool.get_methods(f"dapr.proto.components.v1.{service}")) == set(calls.split())
+    assert set(pool.get_methods(components_pb2.DESCRIPTOR, f"dapr.proto.components.v1.{service}")) == set(calls.split())
 
 
 def test_runtime_messages_fields_and_methods_match_the_sdk() -> None:
@@ -82,7 +82,7 @@ def test_runtime_messages_fields_and_methods_match_the_sdk() -> None:
         for message in file.message_types_by_name.values():
             _compare(message, theirs.FindMessageTypeByName(message.full_name))
     their_service = theirs.FindServiceByName("dapr.proto.runtime.v1.Dapr")
-    for name, method in pool.get_methods("dapr.proto.runtime.v1.Dapr").items():
+    for name, method in pool.get_methods(runtime_pb2.DESCRIPTOR, "dapr.proto.runtime.v1.Dapr").items():
         their_method = their_service.methods_by_name[name]
         assert method.input_type.full_name == their_method.input_type.full_name
         assert method.output_type.full_name == their_method.output_type.full_name
