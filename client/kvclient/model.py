@@ -115,18 +115,23 @@ class Model:
         Raises InvalidRequest if such a field has no certain place in `made`.
         """
         try:
-            known = self._encoder.encode(self._parse(stored))
+            before = self._parse(stored)
+            known = self._encoder.encode(before)
         except TypeError, ValueError, RecursionError, msgspec.MsgspecError:
             return made  # the caller cannot have derived its value from one that the model rejects
         if known == stored:
             return made
         decode = msgspec.json.decode
+        is_same_class = type(before) is type(self._parse(made))
         try:
-            return msgspec.json.encode(carry_over(decode(stored), decode(known), decode(made), self._rewrite))
+            return msgspec.json.encode(
+                carry_over(decode(stored), decode(known), decode(made), self._rewrite, is_same_class=is_same_class)
+            )
         except CannotCarry as error:
             raise InvalidRequest(
                 f"cannot store this {self.name}: it could lose the stored {error!s:.200}, which the model does not"
-                " know; declare that in the model, or change the value through a store without model="
+                " know, or give it to another object; declare that field in the model, or change the value through a"
+                " store without model="
             ) from error
 
     def _rewrite(self, plain: Any) -> Any:

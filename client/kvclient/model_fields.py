@@ -7,9 +7,10 @@ It is a three-way merge of decoded JSON. An older model, which lacks `address`, 
     made     {"visits": 2}                        what it writes for the function's result
     result   {"visits": 2, "address": "London"}
 
-An unknown field belongs to an object, and is removed with it. An object inside another one is identified by its name.
-An element of a list has no name, so it is identified by its content. If an object with unknown fields is gone and a
-similar one is new, the function may have changed or moved it, or replaced it by another. The merge then fails.
+An unknown field belongs to an object, and is removed with it. Only the whole value has an identity, which is its key.
+An object inside it is recognized by its content, and by its name unless it is in a list. If an object with unknown
+fields is gone and a similar one is new, the function may have changed or moved it, or replaced it by another: an
+address with a new street may or may not have the old postcode. The merge then fails.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from copy import deepcopy
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -25,6 +26,8 @@ Path = tuple[str | int, ...]
 """The names and indexes that lead to a part of a value."""
 Rewrite = Callable[[Any], Any]
 """Returns the JSON that the model writes after it has read the given JSON. Raises ValueError if that is invalid."""
+_PROBE: Final = "\0kvnode-probe"
+"""A value that shows whether the model reads a field, because the model then rejects it or writes it again."""
 
 
 class CannotCarry(Exception):
@@ -45,8 +48,11 @@ class _Field(NamedTuple):
     value: Any
 
 
-def carry_over(stored: Any, known: Any, made: Any, rewrite: Rewrite) -> Any:
-    """Return `made` with the fields of `stored` that the model does not read. Raises CannotCarry."""
+def carry_over(stored: Any, known: Any, made: Any, rewrite: Rewrite, *, is_same_class: bool) -> Any:
+    """Return `made` with the fields of `stored` that the model does not read. Raises CannotCarry.
+
+    `is_same_class` is False if the function has replaced the value by another member of a union.
+    """
     fields = list(_unwritten(stored, known, (), ()))
     if not fields:
         return made
@@ -60,6 +66,20 @@ def carry_over(stored: Any, known: Any, made: Any, rewrite: Rewrite) -> Any:
     places = _Places(known, made)
     # A field that the model reads under another name is written under its new one.
     fields = [field for field in _passing(fields, are_ignored) if places.has_place(field)]
+    known_again = rewrite(stored)
+
+    def is_in_same_object(field: _Field) -> bool:
+        if not field.known_at:
+            return is_same_class
+        if any(isinstance(step, int) for step in field.known_at):  # a list's element was found by its content
+            return True
+        return _is_unchanged(_at(known, field.known_at), _at(known_again, field.known_at), places.object_of(field))
+
+    doubtful = [field for field in fields if not is_in_same_object(field)]
+    for field in doubtful:
+        if not _is_read(stored, field, rewrite):  # a model that omits default values only seems not to know them
+            raise CannotCarry((*field.stored_at, field.name))
+    fields = [field for field in fields if field not in doubtful]
     expected = rewrite(made)
 
     def change_nothing(some: list[_Field]) -> bool:
@@ -70,6 +90,29 @@ def carry_over(stored: Any, known: Any, made: Any, rewrite: Rewrite) -> Any:
 
     # Such a field looks ignored if it has its default value, but would still hide the function's change.
     return places.made_with(_passing(fields, change_nothing))
+
+
+def _is_unchanged(known: Any, known_again: Any, made: Any) -> bool:
+    """Return whether `made` equals `known`, apart from random defaults, in which two readings of a value differ."""
+    if known == made:
+        return True
+    if isinstance(known, dict) and isinstance(known_again, dict) and isinstance(made, dict):
+        are_unchanged = (_is_unchanged(known[name], known_again.get(name), made[name]) for name in known)
+        return known.keys() == made.keys() and all(are_unchanged)
+    if isinstance(known, list) and isinstance(known_again, list) and isinstance(made, list):
+        are_unchanged = (_is_unchanged(*each) for each in zip(known, known_again, made, strict=True))
+        return len(known) == len(known_again) == len(made) and all(are_unchanged)
+    return not isinstance(known, dict | list) and bool(known != known_again)
+
+
+def _is_read(stored: Any, field: _Field, rewrite: Rewrite) -> bool:
+    """Return whether the model reads `field`, although it does not write it."""
+    probed = deepcopy(stored)
+    _at(probed, field.stored_at)[field.name] = [_PROBE]
+    try:
+        return msgspec.json.encode(_PROBE) in msgspec.json.encode(rewrite(probed))
+    except ValueError:
+        return True
 
 
 def _passing(fields: list[_Field], passes: Callable[[list[_Field]], bool]) -> list[_Field]:
@@ -151,6 +194,10 @@ class _Places:
         if may_be_changed or not self._new_names.isdisjoint(_at(self._known, at)):
             raise CannotCarry((*field.stored_at, field.name))
         return False
+
+    def object_of(self, field: _Field) -> Any:
+        """Return the object of the function's value in which `field` has a place."""
+        return _at(self._made, self._paths[field.known_at])
 
     def made_with(self, fields: list[_Field]) -> Any:
         """Return a copy of the function's value with `fields`, which must have a place in it."""

@@ -71,7 +71,8 @@ async def test_a_transaction_keeps_unknown_fields_only_of_a_value_that_it_has_re
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        ({"best": Line("tea", 2)}, {"best": TEA | {"count": 2}}),
+        ({"visits": 2, "best": Line("tea")}, {"visits": 2}),
+        ({"saved": {"a": Line("milk"), "b": Line("jam")}}, {"saved": {"a": MILK, "b": JAM}}),
         ({"best": None, "saved": {}}, {"best": None, "saved": {}}),
         ({"lines": [Line("milk")]}, {"lines": [MILK]}),
         ({"lines": [Line("jam"), Line("milk"), Line("tea")]}, {"lines": [JAM, MILK, TEA]}),
@@ -87,12 +88,42 @@ def test_a_nested_field_stays_with_its_object(change: Any, expected: Any) -> Non
         ([TEA, MILK], {"lines": [Line("tea"), Line("jam")]}),
         ([TEA, MILK], {"saved": {"b": Line("milk")}}),
         ([TEA, TEA | {"note": "black"}], {"lines": [Line("tea")]}),
+        ([], {"best": Line("jam")}),
+        ([], {"saved": {"a": Line("milk", 2)}}),
     ],
-    ids=["changed or replaced", "moved", "one of two that look equal"],
+    ids=["changed or replaced", "moved", "one of two that look equal", "nested object", "entry of a dictionary"],
 )
 def test_a_change_that_leaves_a_field_without_a_certain_place_is_refused(lines: Any, change: Any) -> None:
     with pytest.raises(kvclient.InvalidRequest, match=r"could lose the stored value.*\['note'\]"):
         changed(Cart, STORED | {"lines": lines}, lambda cart: replace(cart, **change))
+
+
+def test_a_nested_object_without_unknown_fields_can_be_replaced() -> None:
+    made = changed(Cart, STORED | {"best": JAM}, lambda cart: replace(cart, best=Line("tea")))
+    assert made == STORED | {"best": {"product": "tea", "count": 1}}
+
+
+def test_another_member_of_a_union_does_not_inherit_the_unknown_fields() -> None:
+    card, cash = (msgspec.defstruct(name, [("amount", int)], tag=True) for name in ("Card", "Cash"))
+    stored = {"type": "Card", "amount": 1, "number": "4242"}
+    assert changed(card | cash, stored, lambda _: card(2)) == stored | {"amount": 2}
+    with pytest.raises(kvclient.InvalidRequest, match=r"value\['number'\]"):
+        changed(card | cash, stored, lambda _: cash(1))
+
+
+def test_a_stored_default_that_the_model_omits_does_not_prevent_a_nested_change() -> None:
+    sparse = msgspec.defstruct("Sparse", [("count", int, 1), ("extra", Any, None), ("n", int, 0)], omit_defaults=True)
+    stored = {"a": {"count": 1, "extra": None}}
+    assert changed(dict[str, sparse], stored, lambda _: {"a": sparse(n=2)}) == {"a": {"n": 2}}
+
+
+def test_a_random_default_does_not_make_a_nested_object_look_changed() -> None:
+    random = msgspec.field(default_factory=lambda: uuid4().hex)
+    inner = msgspec.defstruct("Inner", [("n", int), ("id", str, random)])
+    stored = {"a": {"n": 1, "new": 1}}
+    assert changed(dict[str, inner], stored, lambda value: value | {"b": inner(2)})["a"]["new"] == 1
+    with pytest.raises(kvclient.InvalidRequest):
+        changed(dict[str, inner], stored, lambda _: {"a": inner(2)})
 
 
 def test_the_elements_of_a_set_keep_their_own_fields() -> None:
