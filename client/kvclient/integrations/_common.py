@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from functools import lru_cache, partial, wraps
 from itertools import product
@@ -16,7 +17,7 @@ from kvclient.client import CONNECT_TIMEOUT_S_MAX
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.integrations._workers import to_thread
 from kvclient.item import Item
-from kvclient.net.addressing.url import DEFAULT_ADDRESS, FORM, from_environment, is_url, parse_url
+from kvclient.net.addressing.url import DEFAULT_ADDRESS, FORM, from_environment, locate, own_options
 from kvclient.options import Ttl
 from kvclient.wire.lock_keys import is_queue_key
 from kvclient.wire.values import TTL_MS_MAX
@@ -34,6 +35,11 @@ PART_BYTES_MAX: Final = 200
 """Maximum size in bytes of one component of a composite key. A longer component is replaced with its hash."""
 DJANGO_NAMESPACE: Final = "django:"
 """The prefix of the Django backend's keys. It is defined here so that `kvnode import` can use it without Django."""
+CALL_DEFAULTS: Final = ("consistency", "r", "w", "ttl", "exactly_once", "max_age")
+"""The options that change what a call guarantees. A backend takes them only from its own URL.
+
+In KVNODE_URL they are meant for the application's own calls, and would weaken what the backend promises.
+"""
 _BARE: Final = (None, "", "kvnode://")
 """The URLs that stand for the whole of KVNODE_URL."""
 
@@ -48,27 +54,35 @@ def resolve(url: str | None) -> str:
     return url if url and url not in _BARE else from_environment() or DEFAULT_ADDRESS
 
 
+def chosen_options(url: str | None) -> dict[str, Any]:
+    """Return the `CALL_DEFAULTS` that a backend's own `url` states. Raises InvalidRequest."""
+    stated = {} if url is None or url in _BARE else own_options(resolve(url))
+    return {name: value for name, value in stated.items() if name in CALL_DEFAULTS}
+
+
 def connect(url: str | None, *, fails_fast: bool = True) -> sync.Kv:
-    """Return a shared, lazily connecting client for `url`. It is strongly consistent unless the URL sets another level.
+    """Return a shared, lazily connecting client for `url`. It is strongly consistent unless `url` sets another level.
 
     The client is shared because Django and Celery create a backend for each thread or greenlet.
 
     With `fails_fast`, the option `fail_fast_after` defaults to the call timeout. Once an outage has lasted that long,
     calls fail without waiting.
     """
-    return _connect(resolve(url), fails_fast, from_environment(), url in _BARE)
+    address = resolve(url)
+    return _connect(None if url in _BARE else address, fails_fast, from_environment())
 
 
 @lru_cache(maxsize=CLIENTS_MAX)
-def _connect(url: str, fails_fast: bool, _variable: str, is_bare: bool) -> sync.Kv:
+def _connect(url: str | None, fails_fast: bool, _variable: str) -> sync.Kv:
     """Create the client. KVNODE_URL is a part of the cache's key, because a URL without hosts depends on it."""
-    given = parse_url(url).options if is_url(url) else {}
+    found = locate(url)
+    given = {name: value for name, value in found.options.items() if name not in CALL_DEFAULTS} | chosen_options(url)
     defaults: dict[str, Any] = {"consistency": "strong"}
     if fails_fast:  # a URL with a long `connect_timeout` asks to wait for a cluster that is still starting
         timeout_s = max(given.get("timeout", TIMEOUT_S), given.get("connect_timeout", 0))
         defaults["fail_fast_after"] = min(timeout_s, CONNECT_TIMEOUT_S_MAX)
-    missing = {name: value for name, value in defaults.items() if name not in given}
-    return sync.connect(None if is_bare else url, concurrency="last-write", lazy=True, **missing)
+    where: Any = replace(found, options=defaults | given)  # `connect` does not advertise that it takes a `Url`
+    return sync.connect(where, concurrency="last-write", lazy=True)
 
 
 def check_option_names(given: Iterable[object], known: Sequence[str], kind: str, refusal: type[Exception]) -> None:

@@ -97,7 +97,10 @@ class ObjectCache:
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the object under `key`, or `default`."""
-        item = self._kv.get(key)
+        return self.decode(self._kv.get(key), default)
+
+    def decode(self, item: Item | None, default: Any) -> Any:
+        """Return the object in the result of a read, or `default`."""
         return default if item is None else self._codec.decode(item, default)
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:

@@ -64,7 +64,8 @@ class KvnodeBackend(KeyValueStoreBackend):
             )
         super().__init__(app, url=resolve(url), **options)
         self.__dict__.pop("apply_chord", None)  # the base class has replaced the method by that of its own protocol
-        self._kv = connect(self.url, fails_fast=False)
+        self._own_url = url
+        self._kv = connect(url, fails_fast=False)
         transport = self.app.conf.get("result_backend_transport_options") or {}
         policy = transport.get("retry_policy") or {}
         unknown = [str(name) for name in transport if name not in TRANSPORT_OPTIONS]
@@ -84,7 +85,7 @@ class KvnodeBackend(KeyValueStoreBackend):
         return super().prepare_expires(seconds, type) if seconds is not None else None
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
-        return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
+        return super().__reduce__(args, {**(kwargs or {}), "url": self._own_url, "expires": self.expires})
 
     def as_uri(self, include_password: bool = False) -> str:
         """Return the backend's URL for the worker's banner.

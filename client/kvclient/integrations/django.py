@@ -6,6 +6,8 @@ import logging
 import math
 import pickle
 from collections.abc import Callable, Iterable, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
@@ -14,10 +16,11 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from kvclient import runtime
-from kvclient.errors import KvError, OperationRefused, StoreFull
+from kvclient.errors import AccessDenied, KvError, OperationRefused, StoreFull
 from kvclient.integrations._common import (
     DJANGO_NAMESPACE,
     check_option_names,
+    chosen_options,
     connect,
     fit_key,
     has_passed,
@@ -40,6 +43,26 @@ _log = logging.getLogger(__name__)
 _logged_at_s = -math.inf
 
 
+@dataclass
+class SessionCall:
+    """A `get` or `set` of the session engine. It reaches `KvnodeCache` as `session_call`, through any subclass."""
+
+    key: str
+    is_answered: bool = False
+    """Whether the cluster has answered the `get`, so that a later error concerns the value."""
+    is_replaced: bool | None = None
+    """Whether the `set` has found the session and replaced it, or None if `KvnodeCache.set` has not been called."""
+
+
+session_call: Final[ContextVar[SessionCall | None]] = ContextVar("the session engine's call", default=None)
+
+
+def _session_call(key: Any) -> SessionCall | None:
+    """Return the session engine's call if it is about `key`. A subclass may add a prefix, or use other keys too."""
+    call = session_call.get()
+    return call if call is not None and str(key).endswith(call.key) else None
+
+
 def _in_outage(
     answer: Callable[..., Any] = lambda *_, **__: None,
 ) -> Callable[[Callable[Concatenate[Any, P], T]], Callable[Concatenate[Any, P], T]]:
@@ -56,7 +79,8 @@ def _in_outage(
             try:
                 return method(self, *arguments, **options)
             except KvError as error:
-                if not (self.ignores_outages and (is_outage(error) or isinstance(error, StoreFull))):
+                is_locked_out = isinstance(error.__cause__, AccessDenied)
+                if not (self.ignores_outages and (is_outage(error) or is_locked_out or isinstance(error, StoreFull))):
                     raise
                 if runtime.monotonic_s() >= _logged_at_s + LOG_INTERVAL_S:
                     _logged_at_s = runtime.monotonic_s()
@@ -109,6 +133,8 @@ class KvnodeCache(BaseCache):
         check_option_names(options, OPTIONS, "cache option", ImproperlyConfigured)
         self._objects = ObjectCache(self._kv, _codec(options))
         self.ignores_outages = _flag(options, "IGNORE_EXCEPTIONS", default=False)
+        chosen = chosen_options(location)
+        self.reads_stale_values = bool(chosen.get("max_age")) or chosen.get("consistency") in ("eventual", "session")
 
     @property
     def _blocking(self) -> KvnodeCache:
@@ -128,7 +154,10 @@ class KvnodeCache(BaseCache):
     @_in_outage(lambda key, default=None, version=None: default)
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         """Return the value of `key`, or `default`."""
-        return self._objects.get(self._key(key, version), default)
+        item = self._kv.get(self._key(key, version))
+        if (call := session_call.get()) is not None:
+            call.is_answered = True
+        return self._objects.decode(item, default)
 
     @_in_outage(lambda *_, **__: {})
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
@@ -144,7 +173,13 @@ class KvnodeCache(BaseCache):
     @_in_outage()
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
         """Store a value."""
-        self._objects.set(self._key(key, version), value, self.get_backend_timeout(timeout))
+        name = self._key(key, version)
+        timeout_s = self.get_backend_timeout(timeout)
+        if (call := _session_call(key)) is None:
+            self._objects.set(name, value, timeout_s)
+        else:  # a plain write would undo a concurrent logout
+            call.is_replaced = False  # it stays so if a subclass swallows the next line's error
+            call.is_replaced = self._objects.replace(name, value, timeout_s)
 
     @_in_outage(lambda data, *_, **__: list(data))
     def set_many(
@@ -162,10 +197,6 @@ class KvnodeCache(BaseCache):
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Store a value if `key` does not exist. Of several concurrent callers, exactly one gets True."""
         return self._objects.add(self._key(key, version), value, self.get_backend_timeout(timeout))
-
-    def _replace(self, key: Any, value: Any, timeout: Any) -> bool:
-        """Store a value only if `key` exists, and return whether it did. Django's caches have no such method."""
-        return self._objects.replace(self._key(key, None), value, self.get_backend_timeout(timeout))
 
     @_in_outage()
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
@@ -214,7 +245,6 @@ class KvnodeCache(BaseCache):
     aset = in_thread(set)  # noqa: A003
     aset_many = in_thread(set_many)
     aadd = in_thread(add)
-    _areplace = in_thread(_replace)
     atouch = in_thread(touch)
     aincr = in_thread(incr)
     adelete = in_thread(delete)

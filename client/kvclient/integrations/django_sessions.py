@@ -13,10 +13,11 @@ from typing import Any
 
 from django.contrib.sessions.backends import cache
 from django.contrib.sessions.backends.base import UpdateError
+from django.core.cache.backends.base import InvalidCacheKey
 from django.core.exceptions import ImproperlyConfigured
 
 from kvclient.errors import InvalidRequest, KvError
-from kvclient.integrations.django import KvnodeCache
+from kvclient.integrations.django import KvnodeCache, SessionCall, session_call
 
 
 class SessionStore(cache.SessionStore):
@@ -24,50 +25,97 @@ class SessionStore(cache.SessionStore):
 
     def __init__(self, session_key: str | None = None) -> None:
         super().__init__(session_key)
-        if isinstance(self._cache, KvnodeCache) and self._cache.ignores_outages:
+        self._is_kvnode = isinstance(self._cache, KvnodeCache)
+        self._undecoded_key: str | None = None
+        """The key of a session that counts as missing because of an error, and that a logout must still delete."""
+        if self._is_kvnode and self._cache.ignores_outages:
             raise ImproperlyConfigured(
                 "the cache of the sessions has IGNORE_EXCEPTIONS, which would hide a failed logout: set"
                 " SESSION_CACHE_ALIAS to a cache without that option"
+            )
+        if self._is_kvnode and self._cache.reads_stale_values:
+            raise ImproperlyConfigured(
+                "the URL of the sessions' cache has max_age or a weak consistency, so a cookie could stay valid after"
+                " its logout: set SESSION_CACHE_ALIAS to a cache without those options"
             )
 
     def load(self) -> Any:
         """Return the session's data, which is empty if the session does not exist."""
         data = None
-        with _unusable_as_missing():
-            data = self._cache.get(self.cache_key)
+        with self._loading(key := self.cache_key):
+            data = self._cache.get(key)
         return self._or_new(data)
 
     async def aload(self) -> Any:
         """Return the session's data, as `load` does."""
         data = None
-        with _unusable_as_missing():
-            data = await self._cache.aget(await self.acache_key())
+        with self._loading(key := await self.acache_key()):
+            data = await self._cache.aget(key)
         return self._or_new(data)
 
     def save(self, must_create: bool = False) -> None:
         """Store the session. Raise `UpdateError` if it has ended, as Django's database sessions do."""
-        if must_create or not self._can_replace:
+        if must_create or self.session_key is None or not self._is_kvnode:
             super().save(must_create)
             return
         data = self._get_session()  # this clears the key of a session that has ended
-        if self.session_key is None or not self._cache._replace(self.cache_key, data, self.get_expiry_age()):
+        if self.session_key is None:
             raise UpdateError
+        with self._replacing(key := self.cache_key):
+            self._cache.set(key, data, self.get_expiry_age())
 
     async def asave(self, must_create: bool = False) -> None:
         """Store the session, as `save` does."""
-        if must_create or not self._can_replace:
+        if must_create or self.session_key is None or not self._is_kvnode:
             await super().asave(must_create)
             return
         data = await self._aget_session()
         if self.session_key is None:
             raise UpdateError
-        if not await self._cache._areplace(await self.acache_key(), data, await self.aget_expiry_age()):
-            raise UpdateError
+        with self._replacing(key := await self.acache_key()):
+            await self._cache.aset(key, data, await self.aget_expiry_age())
 
-    @property
-    def _can_replace(self) -> bool:
-        """Whether the session has a key, in a cache of ours. A subclass with its own `set` must see every value."""
-        return self.session_key is not None and type(self._cache).set is KvnodeCache.set
+    def flush(self) -> None:
+        """End the session, as a logout does."""
+        if self._undecoded_key is not None:
+            self.delete(self._undecoded_key)
+        super().flush()
+
+    async def aflush(self) -> None:
+        """End the session, as `flush` does."""
+        if self._undecoded_key is not None:
+            await self.adelete(self._undecoded_key)
+        await super().aflush()
+
+    @contextmanager
+    def _loading(self, key: str) -> Iterator[None]:
+        """Suppress the error of a cookie that is no valid key, or of a value that cannot be decoded, as Django does.
+
+        Any other error propagates, such as that of the application's own time limit.
+        """
+        with _calling(key) as call:
+            try:
+                yield
+            except InvalidRequest, InvalidCacheKey:
+                pass
+            except Exception as error:  # each serializer has its own exceptions
+                if isinstance(error, KvError) or (self._is_kvnode and not call.is_answered):
+                    raise
+                self._undecoded_key = self.session_key  # a time limit can also interrupt the decoding
+
+    @contextmanager
+    def _replacing(self, key: str) -> Iterator[None]:
+        """Make the block's `set` of `key` write only if the session still exists, and raise `UpdateError` otherwise."""
+        with _calling(key) as call:
+            yield
+        if call.is_replaced is None:
+            raise ImproperlyConfigured(
+                f"{type(self._cache).__name__}.set has not passed the session's key to KvnodeCache.set, so a save could"
+                " undo a logout: call super().set, and change keys in make_key, or set SESSION_CACHE_ALIAS to a plain"
+                " KvnodeCache"
+            )
+        if not call.is_replaced:
+            raise UpdateError
 
     def _or_new(self, data: Any) -> Any:
         if data is not None:
@@ -77,10 +125,7 @@ class SessionStore(cache.SessionStore):
 
 
 @contextmanager
-def _unusable_as_missing() -> Iterator[None]:
-    """Suppress the error of a cookie that is no valid key, or of a value that cannot be decoded, as Django does."""
-    try:
-        yield
-    except Exception as error:  # each serializer has its own exceptions
-        if isinstance(error, KvError) and not isinstance(error, InvalidRequest):
-            raise
+def _calling(key: str) -> Iterator[SessionCall]:
+    call = SessionCall(key)
+    with session_call.set(call):
+        yield call

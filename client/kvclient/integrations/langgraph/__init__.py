@@ -26,7 +26,7 @@ from langgraph.checkpoint.base import (
 )
 
 from kvclient.errors import EtagMismatch, InvalidRequest
-from kvclient.integrations._common import connect, in_thread, key_part, resolve
+from kvclient.integrations._common import chosen_options, connect, in_thread, key_part
 from kvclient.integrations._workers import to_thread
 from kvclient.integrations.langgraph._history import delta_history, large_values, ordered_writes
 from kvclient.integrations.langgraph._pruning import delete_runs, keep_latest
@@ -49,7 +49,6 @@ from kvclient.integrations.langgraph._records import (
 )
 from kvclient.integrations.langgraph._versions import next_version, with_plain_versions
 from kvclient.item import Item
-from kvclient.net.addressing.url import is_url, parse_url
 from kvclient.transaction import Check, Put
 
 INLINE_BYTES_MAX: Final = 32 * 1024
@@ -75,8 +74,7 @@ class KvnodeSaver(BaseCheckpointSaver):
     def __init__(self, url: str = "", *, serde: SerializerProtocol | None = None) -> None:
         """Create the saver, which connects at its first call. Without a `url`, it reads KVNODE_URL."""
         super().__init__(serde=serde)
-        resolved = resolve(url)
-        given = parse_url(resolved).options if is_url(resolved) else {}
+        given = chosen_options(url)
         for name, value in _FIXED_OPTIONS.items():
             if given.get(name, value) != value:
                 raise InvalidRequest(f"checkpoints need {name}={value}, not {given[name]}: remove it from the URL")

@@ -63,12 +63,19 @@ def is_url(where: object) -> TypeGuard[str]:
     return "://" in where or (not where.lower().endswith(".toml") and ("@" in where or "?" in where))
 
 
-def locate(where: str | os.PathLike[str] | Iterable[str] | None) -> Url:
+def locate(where: str | os.PathLike[str] | Iterable[str] | Url | None) -> Url:
     """Interpret the first argument of `connect`. Raises InvalidRequest or ConfigError."""
+    if isinstance(where, Url):
+        return where
     if where is None:
         variable = from_environment()
         return replace(locate(variable or DEFAULT_ADDRESS), variable=variable)
     return parse_url(where) if is_url(where) else Url(parse_seeds(where), "", {})
+
+
+def own_options(text: str) -> Mapping[str, Any]:
+    """Return the options that an address states itself, without those of KVNODE_URL. Raises InvalidRequest."""
+    return _parse(text).options if is_url(text) else {}
 
 
 def check_not_replaced(variable: str | None) -> None:
