@@ -60,6 +60,8 @@ class Node:
         self.rule: Rule | None = None
         self.welcome_changes: dict[str, Any] = {}
         self.answers_pings = True
+        self.denies = False
+        """Whether the node rejects the credentials of each new connection."""
         self.held: list[tuple[Peer, m.Message]] = []
         self.peers: set[Peer] = set()
         self._server: asyncio.Server | None = None
@@ -99,7 +101,7 @@ class Node:
         if type(message) is m.Hello:
             self.hellos.append(message.fields)
             peer.is_extra = message.fields.get("purpose") == PURPOSE_EXTRA
-            peer.send(m.Welcome(self.welcome()))
+            peer.send(m.Goodbye("denied", "unknown token") if self.denies else m.Welcome(self.welcome()))
         elif type(message) is m.Ping:
             if self.answers_pings:
                 peer.send(m.Pong(message.sent_ns, self.cluster.now_ms()))

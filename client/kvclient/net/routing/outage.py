@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from math import inf
 
-from kvclient.errors import NotConnected
+from kvclient.errors import KvError, NotConnected
 from kvclient.net.addressing.addresses import Address
+from kvclient.net.routing.denials import Denials
 from kvclient.state.stalls import Stalls
 
 
@@ -22,6 +23,8 @@ class Outage:
         """The error of each address whose latest connection attempt has failed."""
         self.stalls: Stalls | None = None
         """The stalls of the client's event loop, once it has begun to connect."""
+        self.denials: Denials | None = None
+        """How the nodes have answered the client's credentials, once it has begun to connect."""
         self._since_s = inf
 
     def begin(self, since_s: float) -> None:
@@ -52,7 +55,14 @@ class Outage:
         """Return why the latest connection attempts have failed, or "" if none has."""
         return "; ".join(str(failure) for failure in self.failures.values())
 
+    def mark_if_denied[E: KvError](self, error: E) -> E:
+        """Return the `error` of a call that has reached no node. It is not retryable if the client is locked out."""
+        if self.denials is not None and (denial := self.denials.final) is not None:
+            error.retryable = False
+            error.__cause__ = denial
+        return error
+
     def _error(self, text: str) -> NotConnected:
         stall = "" if self.stalls is None else self.stalls.describe()
         reasons = "; ".join(reason for reason in (self.describe_failures(), stall) if reason)
-        return NotConnected(f"{text}: {reasons or 'check that the cluster is running'}")
+        return self.mark_if_denied(NotConnected(f"{text}: {reasons or 'check that the cluster is running'}"))

@@ -180,6 +180,7 @@ class _EventualAttempts(WriteAttempts[Request, State]):
         except KvError as error:
             if error.outcome != "not applied":
                 error.retryable = self.is_retryable and not self.context.pool.is_closed
+                self.context.pool.outage.mark_if_denied(error)
                 raise
             if self.context.loop.time() >= self.deadline_s:
                 raise

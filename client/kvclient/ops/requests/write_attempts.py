@@ -167,7 +167,7 @@ def unknown_outcome(context: ClientContext, cause: str, operation_id: str, *, re
     unknown = OutcomeUnknown(f"{reason}: {remedy}", operation_id, retryable=retryable and not context.pool.is_closed)
     if operation_id:
         unknown.reason = reason
-    return context.pool.stalls.explain(unknown)
+    return context.pool.stalls.explain(context.pool.outage.mark_if_denied(unknown))
 
 
 def is_rejected(reply: Reply) -> bool:
