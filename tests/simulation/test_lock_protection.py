@@ -240,13 +240,39 @@ def test_neither_a_recording_nor_a_repr_tells_the_program_of_the_loss():
     play(scenario)
 
 
-def test_release_and_get_or_compute_raise_no_lock_lost():
+def test_get_or_compute_raises_no_lock_lost():
     async def scenario(sim, kv, other):
-        await (lock := kv.lock("job", ttl=TTL_S)).acquire()
         assert (await kv.get_or_compute("page", lambda: lose_by_an_outage(sim), lock_ttl=TTL_S)).value is None
-        await lock.release()
 
     play(scenario)
+
+
+@both_clients
+@pytest.mark.parametrize("through", ["lease", "lock"])
+def test_a_release_raises_lock_lost_unless_another_exception_is_under_way(lazy, through):
+    async def scenario(sim, kv, other):
+        async def work(error=None):
+            lease = await (lock := kv.lock("job", ttl=TTL_S)).acquire()
+            try:
+                await other.delete("job")
+                if error:
+                    raise error
+            finally:
+                await asyncio.shield((lease if through == "lease" else lock).release())
+
+        with pytest.raises(kvclient.LockLost):
+            await work()
+        with pytest.raises(LookupError):
+            await work(LookupError)
+        try:
+            raise OSError
+        except OSError:  # this one is being handled, and is not under way
+            with pytest.raises(kvclient.LockLost):
+                await work()
+            with pytest.raises(LookupError):
+                await work(LookupError)
+
+    play(scenario, lazy)
 
 
 # -- the queue

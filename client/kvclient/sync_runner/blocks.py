@@ -56,11 +56,11 @@ def end_block(lease: Lease, kind: type[BaseException] | None) -> None:
     """Release a lock at the end of its block. `kind` is the type of the exception that is under way, if any."""
     if kind is None:
         lease._holder.reports_loss = True
-        lease.release()
+        lease._end()
     else:
         # The error would hide the program's own. The collector may also close a generator on the client's thread.
         with suppress(KvError):
-            lease.release()
+            lease._end()
 
 
 class Block[T]:

@@ -6,6 +6,7 @@ import multiprocessing
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from contextvars import ContextVar, copy_context
 
 import pytest
@@ -68,13 +69,25 @@ def test_a_lock_in_the_context_of_a_finished_request_counts_as_dropped(served, l
         assert kv.exists("job")
 
 
-def test_a_block_raises_lock_lost_but_a_release_does_not(kv):
+def test_a_block_raises_lock_lost_and_so_does_the_first_release(kv):
     with pytest.raises(kvclient.LockLost), kv.lock("job", ttl=600) as lease:
         kv.delete("job")
     lease.release()
     (lock := kv.lock("job", ttl=600)).acquire()
     kv.delete("job")
-    lock.release()
+    with pytest.raises(kvclient.LockLost):
+        lock.release()
+
+
+def test_a_release_replaces_no_exception_and_repeats_no_known_loss(kv):
+    with pytest.raises(LookupError), ExitStack() as stack:  # noqa: PT012
+        stack.callback(kv.lock("job", ttl=600).acquire().release)
+        kv.delete("job")
+        raise LookupError
+    with kv.lock("job", ttl=600) as lease:
+        kv.delete("job")
+        with pytest.raises(kvclient.LockLost):
+            lease.release()
 
 
 def test_a_block_ends_quietly_after_the_program_has_closed_its_client(kv):

@@ -48,7 +48,7 @@ class Holder:
         self.observer: Callable[[], None] = lambda: None
         """Called after each renewal, and before the key is released, for `kvnode.History`."""
         self.reports_loss = False
-        """Whether the release is the regular end of a block, which must not hide a loss."""
+        """Whether the release ends the work under the lock without an exception, and so must not hide a loss."""
         self._value = value
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
@@ -106,12 +106,13 @@ class Holder:
             self.give_back()  # tasks that await the loss would otherwise sleep until the next renewal
 
     def check_loss(self) -> None:
-        """Raise LockLost if a block has ended whose lock was lost, and the program does not know of that."""
+        """Raise LockLost if the work has ended under a lock that was lost, and the program does not know of that."""
         is_due, self.reports_loss = self.reports_loss, False  # a later `release` raises nothing
         if is_due and self.loss._is_over and not self._is_released and not self.loss._is_known:
+            self.loss._is_known = True
             raise LockLost(
-                f"{self._describe_loss()} before its block ended, so another holder may have run at the same time:"
-                " check what the block has changed, and fence its writes with lease="
+                f"{self._describe_loss()} before its release, so another holder may have run at the same time: check"
+                " what the program has changed under it, and fence its writes with lease="
             )
 
     def left_s(self) -> float:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
@@ -41,12 +42,27 @@ class Lease:
         """For a sync client, runs a release on the background thread. It also keeps that client open."""
         self._reconnect: Callable[[], Awaitable[LockStore]] | None = None
         """For a lazy client, returns the lock's store on the running event loop."""
+        self._outer_error: BaseException | None = None
+        """The exception that the program was already handling when it acquired the lock."""
 
     def release(self) -> Any:
         """Release the lock: `await lease.release()`, or without `await` if the lease is from `kvclient.sync`.
 
-        It is not an error if the lease has been lost or released.
+        A second call does nothing.
+
+        Raises:
+            LockLost: The lock was lost before, and the program has not seen that in `lost`. As at the end of a block,
+                this never replaces an exception that is under way, such as one that has led to a `finally` clause.
         """
+        self._check_loss_unless(sys.exception())
+        return self._end()
+
+    def _check_loss_unless(self, error: BaseException | None) -> None:
+        """Let the coming release report a loss, unless `error` has been raised since the lock was acquired."""
+        if self._block is not None:
+            self._holder.reports_loss = error is None or error is self._outer_error
+
+    def _end(self) -> Any:
         return self._leave() if self._run is None else self._run(self._leave())
 
     def give_back(self) -> None:
@@ -59,6 +75,7 @@ class Lease:
         block, self._block = self._block, None
         if block is None:
             return
+        self._outer_error = None
         self._ownership.end()
         await block.__aexit__(None, None, None)
         if self._reconnect is not None and self._holder.context.loop.is_closed():
