@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from kvclient.consistency import plan_read, plan_write
+from kvclient.consistency import plan_read, plan_write, read_level
 from kvclient.net.routing.routing_table import Table
 from kvclient.options import Options, StoreSettings
 from kvclient.wire.status import DEGRADED_CAUSES
@@ -73,6 +73,11 @@ def default_quorums(settings: StoreSettings) -> tuple[int, int]:
     read = plan_read(settings, Options())
     w = write.put_w
     return max(settings.quorum, w) if write.strong else w, settings.quorum if read.strong else read.r
+
+
+def default_level(settings: StoreSettings) -> str:
+    """Return the consistency level of a read without options."""
+    return read_level(settings, Options())
 
 
 def replicas_needed(settings: StoreSettings) -> int:

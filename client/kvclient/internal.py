@@ -14,6 +14,7 @@ from kvclient.health import (
     SERVING,
     UNRESPONSIVE,
     UP,
+    default_level,
     default_quorums,
     degraded_nodes,
     describe_cause,
@@ -60,7 +61,8 @@ __all__ = [  # noqa: RUF022
     # Read the routing table, and evaluate the nodes' status as `Kv.health` does.
     "SERVING", "Table", "UNRESPONSIVE", "UP", "degraded_nodes", "describe_cause", "evaluate", "partitions_lacking",
     "disk_faults",
-    "CALLS", "Quorum", "Shape", "default_quorums", "parse_settings", "replicas_needed", "serves_strong_calls",
+    "CALLS", "Quorum", "Shape", "default_level", "default_quorums", "parse_settings", "replicas_needed",
+    "serves_strong_calls",
     # Work on a whole cluster's data with bounded concurrency.
     "AllReplicas", "BYTES_IN_FLIGHT_MAX", "IN_FLIGHT_MAX", "Partitions", "each",
     # List keys by folder or by pattern.

@@ -238,6 +238,9 @@ def merge(memory: FileMemory, file: Tables, current: Tables, changed_in: Changed
             in_effect = _setting(current, store, key)
             if in_effect != 1 and (store, key, in_effect) not in agreed:  # otherwise the file had that number
                 return False
+        # A number for `w` changes the default of `r` to 1, which must not replace a chosen number either (R265).
+        if (key, remembered, value) == ("r", MAJORITY, 1) and _setting(file, store, "w") != MAJORITY:
+            return False  # `with_classic_r` replaces "majority"
         is_new = value != remembered and (store, key, value) not in agreed
         return is_new and is_known(store, key)
 

@@ -38,8 +38,11 @@ class Overrides:
         """Return the options for N, W and R that differ from `file`, and that no edit of it has superseded."""
         default = file.stores[DEFAULT_STORE]
         lasting: dict[str, Any] = {}
-        for key, (was, given) in self.quorums.items():
+        for key, (was, given) in sorted(self.quorums.items(), reverse=True):  # `w` comes before `r`
             is_unedited = _as_number(getattr(default, key)) == was
+            if key == "r" and default.w != MAJORITY:
+                # A number for `w` changes the default of `r`, which is no edit of it, and rules out "majority".
+                is_unedited = (is_unedited or (was, default.r) == (0, 1)) and bool(given or "w" in lasting)
             if is_unedited and given != was:
                 lasting[key] = given or MAJORITY
         return Replication(**lasting)

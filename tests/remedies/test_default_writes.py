@@ -38,15 +38,3 @@ def test_a_store_that_can_lose_writes_gets_the_defaults(site, setting):
     site.kvnode("status")  # the line changes no exit code
     site.edit("[stores.orders]")
     site.kvnode("apply", "--yes")
-
-
-@pytest.mark.remedy("can return stale values")
-@pytest.mark.parametrize("setting", ["r = 1", 'consistency = "eventual"', "w = 1"])
-def test_a_store_without_its_weak_setting_refuses_the_read_that_could_be_stale(site, setting):
-    site.up(f"[stores.carts]\n{setting}")
-    assert "store 'carts' can return stale values" in site.reports()
-    apply(site, "[stores.carts]")
-    site.stop("n2", "n3")
-    with pytest.raises(kvclient.QuorumUnreachable):
-        site.run(site.kv.store("carts").get("k"))
-    site.start("n2", "n3")

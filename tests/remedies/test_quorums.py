@@ -93,3 +93,15 @@ def test_the_stores_that_status_omits_are_listed(site):
     assert "'w3r3': N=" not in site.reports()
     assert "w3r3" in site.kvnode("stores")
     apply(site, "\n".join(f"[stores.w{w}r{r}]" for w, r in sizes))
+
+
+@pytest.mark.remedy("can return stale values")
+@pytest.mark.parametrize("setting", ["r = 1", 'consistency = "eventual"', "w = 1"])
+def test_a_store_without_its_weak_setting_refuses_the_read_that_could_be_stale(site, setting):
+    site.up(f"[stores.carts]\n{setting}")
+    assert "store 'carts' can return stale values" in site.reports()
+    apply(site, "[stores.carts]")
+    site.stop("n2", "n3")
+    with pytest.raises(kvclient.QuorumUnreachable):
+        site.run(site.kv.store("carts").get("k"))
+    site.start("n2", "n3")

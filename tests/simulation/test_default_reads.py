@@ -10,6 +10,7 @@ import pytest
 import kvclient
 from kvclient.testing import Simulator
 from kvnode.config import local
+from kvnode.tools.cli.explain import format_explanation
 
 READS = {
     "get": lambda kv: kv.get("k"),
@@ -55,6 +56,24 @@ def test_without_a_majority_a_default_read_fails_and_names_the_option_with_its_r
             with pytest.raises(kvclient.QuorumUnreachable, match=r"complete=False.* can miss recent writes"):
                 await listing(kv.store(store))
             assert await listing(kv.store(store), complete=False)
+
+    simulate(scenario)
+
+
+def test_a_cached_eventual_read_does_not_share_the_failure_of_a_default_read():
+    async def scenario(sim, kv):
+        async with kvclient.connect(sim.address, zone="zone1") as reader:
+            await leave_only_n1(sim)
+            reads = reader.get("k", max_age=5), reader.get("k", max_age=5, consistency="eventual")
+            failure, item = await asyncio.gather(*reads, return_exceptions=True)
+            assert (type(failure), item.value) == (kvclient.QuorumUnreachable, 1)
+
+    simulate(scenario)
+
+
+def test_explain_also_describes_the_eventual_read_that_a_caller_may_choose():
+    async def scenario(sim, kv):
+        assert "get --consistency eventual asks n1, and returns 1" in format_explanation(await kv.explain("k"))
 
     simulate(scenario)
 
@@ -105,7 +124,7 @@ def test_a_holders_client_needs_a_majority_unless_the_call_chooses(settings, opt
         async with kv.lock("job", ttl=600):
             sim.faults.partition("n1", "n2", "n3")
             await asyncio.sleep(8)
-            with pytest.raises(kvclient.KvError):
+            with pytest.raises(kvclient.QuorumUnreachable, match="eventual"):
                 await store.get("k")
             for chosen in ({"consistency": "eventual"}, {"r": 1}, {"max_age": 5}):
                 assert await store.get("k", **chosen)

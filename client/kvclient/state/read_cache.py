@@ -98,6 +98,8 @@ class ReadCache:
         """
         while (known := self._find(name, plan, seen, max_age_s)) is not None:
             if not known.reply.done():
+                if not plan.serves(known.plan):  # that read needs more replicas, so it may fail where this one succeeds
+                    break
                 await asyncio.wait((known.reply,), timeout=max(0.0, deadline_s - self._loop.time()))
                 if not known.reply.done():
                     text = "timed out waiting for a read of the same key that is shared with another call"

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from kvclient.wire.stores import MAJORITY
+from kvnode.config import DEFAULT_STORE
 from kvnode.core.store_record import DECLARED, Change, Tables
 from kvnode.tools.admin.output import duration, size
 
@@ -48,7 +49,7 @@ def of_settings(changes: Sequence[Change], tables: Tables, sizes: Sizes, *, refu
         if change.key == DECLARED and not change.now:
             effect = "refuses all requests" if refuses_undeclared else 'gets the settings of "default"'
             found.append((change.store, f"is no longer declared, so it keeps its data but {effect}"))
-        elif text := _setting(change):
+        elif text := _setting(change, tables.get(change.store, tables[DEFAULT_STORE])):
             found.append((change.store, text))
     return [f'store "{store}" {text}' for store, text in sorted(found, key=lambda each: each[0])]
 
@@ -77,14 +78,17 @@ def _budget(store: str, tables: Tables, sizes: Sizes) -> Iterator[str]:
         yield f"{'evicts keys' if evicts else 'refuses writes'} once it reaches {size(budget)}; {present}"
 
 
-def _setting(change: Change) -> str:
+def _setting(change: Change, table: Mapping[str, Any]) -> str:
+    """Return the warning about `change`, after which its store has the settings `table`."""
     _, key, was, now = change
     if key == "w" and was == MAJORITY:
         return f"gets w = {now} instead of a majority, so an acknowledged write can be lost"
     if key == "r" and was == MAJORITY:
-        return f"gets r = {now} instead of a majority, so a default read is an eventual read, which can be stale"
+        risk = "can be stale" if now == 1 else "is no longer linearizable"
+        return f"gets r = {now} instead of a majority, so a default read {risk}"
     if isinstance(was, str) or isinstance(now, str):
-        if key == "consistency" and _LEVELS.index(str(now)) < _LEVELS.index(str(was)):
+        is_strong = table["w"] == table["r"] == MAJORITY and now == "eventual"  # R265
+        if key == "consistency" and not is_strong and _LEVELS.index(str(now)) < _LEVELS.index(str(was)):
             return f"gets a weaker default level, {now} instead of {was}, so reads can be stale and updates can be lost"
         return _SWITCHES.get((key, str(now)), "")
     if key == "ttl" and not now:

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from kvclient.internal import CALLS, Quorum, default_quorums, parse_settings
+from kvclient.internal import CALLS, Quorum, default_level, default_quorums, parse_settings
 from kvnode.tools.admin import output
 
 _HEADERS = ("store", "type", "keys", "replicas", "consistency", "concurrency", "ttl", "W", "R", "may fail")
@@ -189,7 +189,7 @@ def _row(name: str, fields: Fields) -> Sequence[object]:
         fields["type"],
         "yes" if fields["has_keys"] else "none yet",
         fields["replicas"],
-        fields["consistency"],
+        default_level(parse_settings(dict(fields))),
         fields["concurrency"],
         output.duration(fields["ttl_s"]) if fields["ttl_s"] else "never",
         sizes["w"],

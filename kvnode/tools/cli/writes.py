@@ -7,6 +7,7 @@ string. JSON is stored verbatim. Input from a file or stdin is stored as bytes, 
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -266,7 +267,7 @@ def delete(
     expected = None
     if not yes:
         require_terminal()
-        expected = _confirm(cluster, start, match)
+        expected = _confirm(cluster, start, match, given)
     with output.step("deleting", total=expected) as step, reporting_progress(step.advance_to):
         deleted = cluster.use(lambda store: store.delete_prefix(start, match=match, everything=everything, **given))
     if not deleted:
@@ -300,12 +301,13 @@ def _note_if_pattern(argument: str, text: str) -> None:
         output.notice(f"{argument} is taken literally; to delete by a pattern, use `kvnode delete --match PATTERN`")
 
 
-def _confirm(cluster: ClusterOptions, prefix: str, match: str | None) -> int:
+def _confirm(cluster: ClusterOptions, prefix: str, match: str | None, given: Mapping[str, Any]) -> int:
     """Ask whether to delete the selected keys, and return their number. Abort the command unless the user agrees."""
     from kvclient.internal import Partitions
 
     async def name_and_count(kv: Kv) -> tuple[str, int]:
-        return Partitions(kv).table.cluster, await kv.store(cluster.store).count(prefix, match=match)
+        store = kv.store(cluster.store, w=given.get("w"))  # with w=1, the count needs no majority either
+        return Partitions(kv).table.cluster, await store.count(prefix, match=match)
 
     with output.step("counting") as step, reporting_progress(step.advance_to):
         name, keys = cluster.run(name_and_count)

@@ -83,6 +83,7 @@ def test_no_file_that_we_write_or_ship_states_the_default():
         ('consistency = "strong"', "", "majority"),
         ('consistency = "strong"', 'consistency = "eventual"', 1),
         ("w = 1", 'w = "majority"', "majority"),
+        ('consistency = "eventual"', 'consistency = "strong"', 1),
         ("r = 2", "", 2),
         ("r = 1", 'r = "majority"', "majority"),
     ],
@@ -148,6 +149,28 @@ def test_deleting_a_number_that_was_applied_from_the_file_is_an_edit():
     changed_in = {"default": {"w": 2}}
     memory = observe(FileMemory(started, {}), applied, applied, changed_in)
     assert merge(memory, file, applied, changed_in) == file
+
+
+@pytest.mark.parametrize(("applied", "merged"), [("majority", 1), (2, 2)])
+def test_a_number_for_w_in_the_file_keeps_an_r_that_was_applied(applied, merged):
+    before, file, current = (
+        store_tables.to_tables({"default": StoreConfig(**given)}) for given in ({}, {"w": 2}, {"r": applied})
+    )
+    changed_in = {"default": {"r": 2}}
+    assert merge(FileMemory(before, changed_in), file, current, changed_in)["default"]["r"] == merged
+
+
+@pytest.mark.parametrize(("written", "given", "reloaded"), [("majority", 2, 2), (1, "majority", 1)])
+def test_a_number_for_w_in_the_file_keeps_an_option_for_r_that_suits_it(written, given, reloaded):
+    file = Replication(r=written).applied_to(local(3))
+    recorded = of_options(file, None, Replication(r=given), ())
+    assert r_of(recorded.for_reload(Replication(w=2).applied_to(file))) == {reloaded}
+
+
+def test_init_shows_the_r_of_a_number_for_w_only_as_a_comment():
+    text = starter.cluster_file(Replication(w=2).applied_to(local(3)), "title", is_full=False)
+    assert tomllib.loads(text)["stores"]["default"] == {"replicas": 3, "w": 2}
+    assert "\n# r = 1 " in text
 
 
 @pytest.mark.parametrize(("written", "given"), [("majority", 1), (1, "majority")])

@@ -83,6 +83,7 @@ async def explain_key(
         **_combine(owners, replies, failures),
         **_reads(usable, replies),
         "default_read": None if plan.strong else _eventual_read(usable, replies, plan.r),
+        **({"eventual_read": _eventual_read(usable, replies, 1)} if plan.is_implied else {}),
     }
 
 

@@ -14,7 +14,8 @@ FOR_WRITE: Final = (
 """It does not advise `w=1` in the call, because such a put can lose to an earlier default put of its key."""
 FOR_READ: Final = (
     "A default read needs a majority of the replicas, so bring back the missing nodes. With"
-    ' consistency="eventual" (in a command, --consistency eventual), it needs only one, but its result can be stale'
+    ' consistency="eventual" for the call or its handle (in a command, --consistency eventual), it needs only one, but'
+    " its result can be stale"
 )
 FOR_LISTING: Final = (
     "A default listing needs a majority of the replicas, so bring back the missing nodes. With complete=False (in a"

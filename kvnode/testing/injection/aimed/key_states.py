@@ -135,7 +135,11 @@ class KeyStates:
 
     def _stale(self, store: Store, key: str, plan: ReadPlan) -> Stale | None:
         state = self._keys.get(f"{store.name}\0{key}")
-        if state is None or plan.strong or max(state.last.copies, 1) + plan.r > store._defaults.settings.replicas:
+        settings = store._defaults.settings
+        if state is None or (plan.strong and not plan.is_implied):
+            return None
+        r = settings.majority if plan.is_implied else plan.r  # a default read can still miss a write with w=1
+        if max(state.last.copies, 1) + r > settings.replicas:
             return None
         seen = store._seen.version(store._defaults.row_name(key))
         if store._context.pool.client_id in state.informed or seen >= state.last.wrote:

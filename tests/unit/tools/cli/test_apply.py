@@ -187,7 +187,7 @@ def test_a_plan_escapes_the_line_feeds_in_names(world, capsys):
 @pytest.mark.parametrize(
     ("before", "after", "expected"),
     [
-        ({"consistency": "strong"}, {}, "weaker default level, eventual instead of strong"),
+        ({"consistency": "strong", "r": 1}, {"r": 1}, "weaker default level, eventual instead of strong"),
         ({"mix": "strong-only"}, {}, "accepts eventual writes"),
         ({"concurrency": "first-write"}, {}, "without an ETag overwrite"),
         ({"ttl_s": 60}, {}, "never expire"),
