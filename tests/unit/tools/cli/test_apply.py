@@ -243,7 +243,7 @@ def test_a_ring_change_names_only_the_stores_that_overlap_without_majorities(wor
 
 
 def test_a_ring_change_names_a_store_with_one_replica_unless_its_level_is_quorum_or_strong(world, capsys):
-    stores = {level: {"replicas": 1, "consistency": level} for level in ("eventual", "quorum", "strong")}
+    stores = {level: {"replicas": 1, "r": 1, "consistency": level} for level in ("eventual", "quorum", "strong")}
     assert apply(file(2.0, **stores), dry_run=True) == 0
     assert stale_read_warnings(capsys) == ["store 'eventual'"]
 
