@@ -257,7 +257,7 @@ def test_a_closed_stdout_is_not_an_error(shared_cluster: Any) -> None:
 def test_explain_shows_every_replica(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "explained", "1", "--consistency", "strong")
     done = shared_cluster.kvnode("explain", "explained")
-    assert all(name in done.stdout for name in ("n1", "n2", "n3", "partition", "get (R=1)", "--consistency strong"))
+    assert all(name in done.stdout for name in ("n1", "n2", "n3", "partition", "get (strong)"))
     stats = json.loads(shared_cluster.kvnode("explain", "explained", "--json").stdout)
     assert sorted(stats["preference"]) == ["n1", "n2", "n3"]
     assert {replica["node"] for replica in stats["replicas"]} == {"n1", "n2", "n3"}

@@ -46,7 +46,7 @@ def runner():
         http_port=None,
         shows_faults=False,
     )
-    with started(LocalCluster(2), plan, threading.Event(), print, allows_real_calls=False) as runner:
+    with started(LocalCluster(2, r=1), plan, threading.Event(), print, allows_real_calls=False) as runner:
         yield runner
 
 
