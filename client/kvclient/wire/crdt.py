@@ -5,7 +5,7 @@ A state is a set of operations, each identified by a *dot*: the writer that made
     seen      version vector: actor -> number of its latest operation; all earlier ones are included too
     dots      (actor, number) -> (element, payload), for each operation that still contributes to the value
 
-    counter   one subtotal per actor, as the payload
+    counter   one subtotal per actor, as the payload; the element is empty, or a label of its expiry (R284)
     set       the elements; no payload
     siblings  the values that have not been replaced; the payload is (timestamp, content)
 
