@@ -1,4 +1,4 @@
-"""The two errors that `content` needs. They are defined here to avoid an import cycle through `errors` and `item`.
+"""The errors that `content` and `item` need. They are defined here to avoid an import cycle through `errors`.
 
 Import them from `kvclient.errors`, which is also the module that tracebacks and pickles name.
 """
@@ -46,3 +46,27 @@ class InvalidRequest(KvError, ValueError):
     code = codes.INVALID_REQUEST
     argument: str = ""
     detail: str = ""
+
+
+class SeveralSiblings(KvError):
+    """`Item.value` was read, but the key has several siblings, and the store's handle has no `merge` function.
+
+    A change that started from one sibling would replace them all. Pass `merge=` to `kv.store`, or use `Item.siblings`.
+    The call that returned the item has succeeded.
+    """
+
+    __module__ = "kvclient.errors"
+
+    code = "several-siblings"
+
+
+class ResultUnavailable(KvError):
+    """The value of an item was read that a retried `update` has returned, but the retry could not learn that value.
+
+    An earlier call with the operation id has applied the update, so do not repeat it under another id.
+    """
+
+    __module__ = "kvclient.errors"
+
+    code = "result-unavailable"
+    outcome = "applied"

@@ -11,11 +11,17 @@ from typing import Any
 from kvclient.base_errors import InvalidRequest as InvalidRequest  # noqa: PLC0414
 from kvclient.base_errors import KvError as KvError  # noqa: PLC0414
 from kvclient.base_errors import Outcome as Outcome  # noqa: PLC0414
+from kvclient.base_errors import ResultUnavailable as ResultUnavailable  # noqa: PLC0414
+from kvclient.base_errors import SeveralSiblings as SeveralSiblings  # noqa: PLC0414
 from kvclient.item import Item
 from kvclient.wire import codes
 
 RETRY_WITH_ID = "retry with its operation id"
 """The remedy in the message of an `OutcomeUnknown` that has an operation id."""
+READ_TO_SETTLE = "read the key strongly with this client, which settles the write"
+"""The remedy for a strong write that its caller cannot retry with an id (R281)."""
+MAY_STILL_APPLY = "it has no operation id, so it can still take effect after a read that does not show it"
+"""What the message says about an eventual write or a merged change of a CRDT."""
 
 
 class EtagMismatch(KvError):
@@ -87,17 +93,20 @@ class LockLost(KvError):
 
 
 class OutcomeUnknown(KvError):
-    """The write may or may not have been applied, and may still be applied until a later operation resolves it.
+    """The write may or may not have been applied, and may still be applied until a later operation settles it.
 
-    To find out, repeat the call with `operation_id=error.operation_id`. An operation is never applied twice.
+    To find out, repeat the call with `operation_id=error.operation_id`, from any process. An operation is never applied
+    twice. Or read the key with the same client: a default or strong read first settles the write, so a write that it
+    does not find never takes effect. A read by another client proves nothing of the kind, and no read can settle an
+    eventual write or a merged change of a CRDT.
 
     Attributes:
         operation_id: The id to retry with. It is empty for calls that have none: `atomically`, an eventual write such
-            as a put with `w=1`, and a default change of a CRDT.
+            as a put with `w=1`, and a merged change of a CRDT, such as a default `add`.
         retryable: False if repeating the call cannot determine the outcome, for example because it is too late and the
             nodes no longer have a record of the operation. Also False if the client was closed; another client can
             then repeat the call with the operation id.
-        reason: The error message without its advice to retry with the operation id. Empty if it has no such advice.
+        reason: The error message without its advice. It can be empty if the advice is not to use the operation id.
         item: The item that a `pop` may have deleted. None for other calls.
     """
 
@@ -116,7 +125,7 @@ class OutcomeUnknown(KvError):
 class QuorumUnreachable(KvError):
     """Too few replicas of the key are reachable to form a quorum. The operation was not applied.
 
-    A default write needs a majority of the replicas, and a default read needs one.
+    A default call needs a majority of the replicas. A read with `consistency="eventual"` needs one, but can be stale.
     """
 
     code = codes.QUORUM_UNREACHABLE

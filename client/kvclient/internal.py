@@ -43,6 +43,7 @@ from kvclient.ops.listings.count_and_delete import reporting_progress
 from kvclient.ops.listings.glob import Glob
 from kvclient.ops.locks.lock import is_lock
 from kvclient.ops.requests.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
+from kvclient.ops.requests.write_attempts import cause_of_doubt
 from kvclient.options import MAX_AGE_S_MAX, Options, key_bytes, parse_settings, parse_ttl_ms, seconds, store_prefix
 from kvclient.store.prefixes import open_listing, scan_span
 from kvclient.tasks import carried
@@ -53,8 +54,8 @@ from kvclient.units import ambiguity, parse_seconds
 __all__ = [  # noqa: RUF022
     # Find a cluster as `connect` does.
     "Address", "CONNECT_TIMEOUT_S", "Url", "from_environment", "is_url", "parse_seconds", "parse_seeds", "parse_url",
-    # Tell why a connection has failed.
-    "TlsError", "UnknownHost",
+    # Tell why a connection has failed, or why a write's outcome is unknown.
+    "TlsError", "UnknownHost", "cause_of_doubt",
     # Validate input by the client's rules, and suggest a name for a misspelled one.
     "MAX_AGE_S_MAX", "OPERATIONS_MAX", "Operation", "ambiguity", "closest", "key_bytes", "seconds", "store_prefix",
     "parse_ttl_ms",

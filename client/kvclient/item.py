@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from kvclient import content as contents
-from kvclient.base_errors import KvError
+from kvclient.base_errors import KvError, ResultUnavailable, SeveralSiblings
 from kvclient.wire.crdt import TAG_SIBLINGS, decode, written_ms
 from kvclient.wire.values import (
     BODY_HEADER_BYTES,
@@ -81,6 +81,8 @@ class Item[V = Any]:
         It is None for an item from `scan(values=False)`.
 
         Raises:
+            SeveralSiblings: The key has several `siblings`, and the store's handle has no `merge` function.
+            ResultUnavailable: The item is from the retry of an `update` whose result is no longer stored.
             KvError: Another client stored content that cannot be decoded. It may still be available as `raw`.
         """
         if self._value is UNDECODED:
@@ -121,7 +123,8 @@ class Item[V = Any]:
     def siblings(self) -> list[Any]:
         """The concurrently written values of a key in a siblings store, latest last; usually there is one.
 
-        For other stores, a list that contains only `value`.
+        For other stores, a list that contains only `value`. Without a `merge` function, `text` and `raw` are those of
+        the latest sibling.
         """
         return [each.value for each in self.apart()]
 
@@ -228,7 +231,45 @@ class TypedItem(Item):
             return f"Item(key={self.key!r}, raw={self.raw!r:.200}, etag={self.etag!r})"
 
 
-TypedItem.__name__ = "Item"  # errors name only public classes
+class UnmergedItem(Item):
+    """An item with several siblings. It has no `value`, because a change of one would drop the others (R282)."""
+
+    __slots__ = ()
+
+    def _decoded(self, content: bytes) -> NoReturn:
+        raise SeveralSiblings(
+            f"{self.key!r:.80} has {len(self.apart())} siblings, and so no single value: combine them with"
+            " kv.store(name, merge=function), or read item.siblings"
+        )
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return UnmergedItem, super().__reduce__()[1]
+
+    def __repr__(self) -> str:
+        return f"Item(key={self.key!r}, siblings={self.siblings!r:.200}, etag={self.etag!r})"
+
+
+class ValuelessItem(Item):
+    """The item of an update that was applied, for a retry that cannot learn what its function returned (R283)."""
+
+    __slots__ = ()
+
+    def _raise(self) -> NoReturn:
+        raise ResultUnavailable(
+            f"an earlier call has applied this update of {self.key!r:.80}, and its result is no longer stored: read the"
+            " key for its current value, or let the function keep its result in the value"
+        )
+
+    value = text = raw = property(_raise)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ValuelessItem, super().__reduce__()[1]
+
+    def __repr__(self) -> str:
+        return f"Item(key={self.key!r}, value=<unavailable>, etag={self.etag!r})"
+
+
+TypedItem.__name__ = UnmergedItem.__name__ = ValuelessItem.__name__ = "Item"  # errors name only public classes
 
 
 def _datetime(time_ms: int) -> datetime | None:
@@ -265,4 +306,5 @@ def merged_item(key: str, body: bytes, explain: Mapping[str, Any] | None = None)
     is_one_of_many = state[0] & ~EMPTY_CRDT == TAG_SIBLINGS
     content = b"".join(value[-1:]) if is_one_of_many else contents.encode(value)
     expires_ms, expiry_set_ms = body_times(body)
-    return Item(key, version, content, expires_ms, written_ms(decoded.seen, version, expiry_set_ms), explain, state)
+    kind = UnmergedItem if is_one_of_many and len(value) > 1 else Item
+    return kind(key, version, content, expires_ms, written_ms(decoded.seen, version, expiry_set_ms), explain, state)

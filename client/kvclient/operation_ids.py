@@ -35,6 +35,9 @@ SERIES_BYTES = 8
 ISSUED_MAX = 1024
 SENT_MAX = 4096
 REFUSED_MAX = 4096
+RESULTS_MAX = 4096
+RESULT_BYTES_MAX = 4096
+"""Size limit for the result of an update that is kept for its retry."""
 _NUMBER_MAX = (1 << 63) - 1
 _TIME_MS_MAX = 1 << 47
 
@@ -52,7 +55,7 @@ class OperationId(NamedTuple):
         sequence: The operation's number within the series, from 1 to 2**63 - 1.
         issued_at_ms: Server time at which the id was issued, in milliseconds since 1970.
         deadline_ms: Server time after which the operation can no longer be applied.
-        part: For an id from `update`, the call's position among those that were batched into one write; otherwise 0.
+        part: For an id from `update`, which call it is among those that were batched into one write; otherwise 0.
     """
 
     series: bytes
@@ -179,6 +182,18 @@ class IssuedIds:
     def __init__(self) -> None:
         self._series: dict[bytes, _Sent] = {}
         self._in_flight: dict[tuple[bytes, int], asyncio.Future[None]] = {}
+        self._results: dict[str, bytes] = {}
+
+    def keep_result(self, operation_id: str, content: bytes) -> None:
+        """Keep the result of an `update` whose outcome is unknown, because the key may never show it (R283)."""
+        if len(content) <= RESULT_BYTES_MAX:
+            self._results[operation_id] = content
+            if len(self._results) > RESULTS_MAX:
+                del self._results[next(iter(self._results))]
+
+    def kept_result(self, operation_id: str) -> bytes:
+        """Return what `keep_result` has kept for this id, or empty bytes."""
+        return self._results.get(operation_id, b"")
 
     def note_issued(self, operation: OperationId) -> None:
         """Record a new id, evicting the least recently used one if the table is full."""

@@ -2,7 +2,7 @@
 
 Error codes, reasons and message prefixes match Dapr runtime 1.18, because its SDKs and its users' tests compare them.
 Dapr does not report whether a failed write was applied, so two kinds are specific to kvnode: UNAVAILABLE (not applied,
-safe to retry) and UNKNOWN (possibly applied, read the key to find out).
+safe to retry) and UNKNOWN (possibly applied; a read through the same gateway settles it, R281).
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from kvclient import AccessDenied, EtagMismatch, InvalidRequest, KvError, OperationRefused, OutcomeUnknown, Overloaded
 from kvclient.errors import Outcome
+from kvclient.internal import cause_of_doubt
 
 DOMAIN = "dapr.io"
 RETRY_AFTER_S = 1
@@ -95,6 +96,12 @@ TABLE: Mapping[Kind, Row] = {
     Kind.FORBIDDEN: Row(403, "PERMISSION_DENIED", "ERR_SHUTDOWN_NOT_ALLOWED"),
     Kind.DENIED: Row(403, "PERMISSION_DENIED", "ERR_PERMISSION_DENIED"),
 }
+
+_SETTLE = (
+    "read the key with strong consistency through this gateway, which settles the write; another gateway can show the"
+    " old value although the write lands later"
+)
+_CANNOT_SETTLE = "it is not a strong write, so it can still take effect after a read that does not show it"
 
 _BULK_PRECEDENCE = (Kind.ETAG_MISMATCH, Kind.UNKNOWN, Kind.FAILED, Kind.UNAVAILABLE, Kind.MALFORMED)
 """The kinds of error in order of precedence, for a bulk call whose items fail in different ways.
@@ -305,8 +312,9 @@ def _detail(key: str, error: KvError) -> str:
         current = "does not exist" if error.current is None else f"has the ETag {error.current.etag}"
         return f"{key!r:.80} {current}, so the write's condition does not hold: read the key again"
     if isinstance(error, OutcomeUnknown):
-        reason = f" ({error.__cause__})" if isinstance(error.__cause__, KvError) else ""
-        return f"the outcome of the write is unknown{reason}: read the key to check its current value"
+        # A node's own text says that it has not applied the write, which is true of one attempt only.
+        reason = f" ({cause_of_doubt(error.__cause__)})" if isinstance(error.__cause__, KvError) else ""
+        return f"the outcome of the write is unknown{reason}: {_SETTLE if error.operation_id else _CANNOT_SETTLE}"
     return str(error)
 
 

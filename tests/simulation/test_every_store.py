@@ -90,8 +90,9 @@ def test_concurrent_updates_are_applied_in_turn_or_kept_as_siblings(name, config
         await ada.put("k", value(ada, 1))
         sim.faults.slow(*sim.nodes, delay=0.02)
         await asyncio.gather(ada.update("k", increment), ada.update("k", increment))
-        assert (await bob.get("k")).siblings == ([2, 2] if ada.type == "siblings" else [value(ada, 3)])
+        assert (await bob.get("k")).siblings == ([2, 2] if is_merged else [value(ada, 3)])
 
+    is_merged = name == "siblings" and config is ONE_REPLICA  # which has a number for `w`
     run(scenario, name, config, consistency="quorum")
 
 

@@ -16,7 +16,8 @@ from kvclient.testing import Simulation, Simulator
 from kvnode.config import StoreConfig, local
 
 CONFIG = local(3)
-simulator = Simulator(replace(CONFIG, stores={**CONFIG.stores, "short": StoreConfig("short", ttl_s=500)}))
+STORES = {"short": StoreConfig("short", ttl_s=500), "merged": StoreConfig("merged", type="siblings", w=2)}
+simulator = Simulator(replace(CONFIG, stores={**CONFIG.stores, **STORES}))
 VALUES = {"default": 1, "counters": 1, "sets": ["tea"], "siblings": 1}
 
 
@@ -59,7 +60,7 @@ def test_an_update_of_siblings_does_not_give_its_old_expiry_to_a_later_put(monke
         return item
 
     async def scenario(kv: Any, sim: Simulation) -> None:
-        carts = kv.store("siblings")
+        carts = kv.store("merged")
         await carts.put("k", ["tea"], ttl=1)
         with monkeypatch.context() as patch:
             patch.setattr(kvclient.MergingStore, "get", get_before_a_put)

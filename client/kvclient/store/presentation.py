@@ -12,7 +12,7 @@ from functools import wraps
 from typing import Any, Final
 
 from kvclient.errors import EtagMismatch, OperationRefused, OutcomeUnknown
-from kvclient.item import Item, TypedItem
+from kvclient.item import Item, TypedItem, ValuelessItem
 from kvclient.store.base import StoreBase
 
 _UNWRAPPED: Final = (
@@ -57,7 +57,7 @@ def _iterate(method: Callable[..., AsyncIterator[Any]]) -> Callable[..., Any]:
 def _presented(store: StoreBase, result: Any) -> Any:
     """Return `result` with each item in it converted once, even if one call is built from another."""
     if isinstance(result, Item):
-        return result if isinstance(result, TypedItem) else store._present(result)
+        return result if isinstance(result, TypedItem | ValuelessItem) else store._present(result)
     if isinstance(result, dict):
         return {key: _presented(store, each) for key, each in result.items()}
     if isinstance(result, EtagMismatch | OperationRefused):

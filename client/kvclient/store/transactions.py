@@ -69,13 +69,14 @@ class TransactionCalls(KeyCalls[V]):
                 new key.
             timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             operation_id: Idempotency key; a retry must pass the same function. To retry an update that raised
-                `OutcomeUnknown`, pass the id from that error. If the earlier update was applied, the call returns the
-                key's current item. Otherwise the call cancels the earlier update and runs it again. With such an id, or
+                `OutcomeUnknown`, pass the id from that error. If the earlier update was applied, the call returns its
+                item. Otherwise the call cancels the earlier update and runs it again. With such an id, or
                 one from `kv.new_operation_id()`, the update is applied at most once, however many processes retry it.
                 The call fails with `DeadlineExceeded` once a new id has expired.
 
         Returns:
-            The item that this update produced.
+            The item that this update produced. If an earlier call with the `operation_id` has applied the update, and
+            the key has changed since, reading the item's value can raise `ResultUnavailable`.
 
         Raises:
             DeadlineExceeded: The update could not be applied in time, for example because of repeated conflicts.

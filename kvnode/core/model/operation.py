@@ -264,9 +264,13 @@ class Result(ValueObject):
     - FENCED: the transaction's tries up to number `run` are aborted, and can never commit.
     """
 
-    __slots__ = ("anchor", "body", "code", "expires_at_ms", "explanation", "is_final", "kind", "payload", "run", "text")
+    __slots__ = (
+        "anchor", "body", "code", "expires_at_ms", "explanation", "is_final", "is_repeated", "kind", "payload", "run",
+        "text",
+    )  # fmt: skip
     __match_args__: ClassVar[tuple[str, ...]] = (
         "kind", "payload", "body", "code", "is_final", "explanation", "anchor", "run", "text", "expires_at_ms",
+        "is_repeated",
     )  # fmt: skip
 
     def __init__(
@@ -281,6 +285,7 @@ class Result(ValueObject):
         run: int = 0,
         text: str = "",
         expires_at_ms: int = 0,
+        is_repeated: bool = False,
     ) -> None:
         self.kind = kind
         self.payload = payload
@@ -301,6 +306,8 @@ class Result(ValueObject):
 
         The result includes this time because the client cannot compute it from its own request.
         """
+        self.is_repeated = is_repeated
+        """Whether an earlier attempt has applied this write, perhaps with another value (R283)."""
 
     @property
     def version(self) -> Version:

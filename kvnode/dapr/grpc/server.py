@@ -279,7 +279,7 @@ def _no_token() -> Fault:
 
 
 def _internal_error(call: Call | None) -> StateError:
-    text = "internal error (see the server's log); read the key to check whether the operation was applied"
+    text = "internal error (see the server's log); a write may or may not have been applied"
     return StateError(Kind.FAILED, text, call=call, outcome="unknown")
 
 

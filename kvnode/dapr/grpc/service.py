@@ -3,7 +3,7 @@
 A failed call has the status from `errors.TABLE` and one ErrorInfo detail. The detail's metadata field `outcome` is
 "not-applied", "unknown" or "partial". Only a bulk call can be "partial", and the field `failed` then lists the failed
 items. UNAVAILABLE means that the call was not applied and can be retried. DEADLINE_EXCEEDED means that the outcome is
-unknown, and the caller should read the key.
+unknown.
 """
 
 from __future__ import annotations

@@ -104,7 +104,7 @@ def document(stores: Iterable[str] = (), *, has_token: bool = False) -> Json:
             "description": (
                 "Dapr's HTTP API, served from a kvnode cluster. The `consistency` and `concurrency` options are"
                 " either honoured or rejected, never ignored. The `x-outcome` header of a failed write reports whether"
-                " it was applied: `not-applied`, `unknown` (read the key to find out) or `partial` (see `items`). Any"
+                " it was applied: `not-applied`, `unknown` (see the status 504) or `partial` (see `items`). Any"
                 " request can also fail with 400 (malformed HTTP), 403 (another account, or a cross-site request from a"
                 " browser), 408 (sent too slowly), 431 (headers too large) or 503 (overloaded). Such a request has no"
                 " effect."
@@ -280,7 +280,8 @@ _FAILURES = {
     431: "The request line and headers are too large; nothing was applied",
     500: "The operation failed or is not supported; see `errorCode` and `x-outcome`",
     503: "No quorum, or overloaded; not applied and safe to retry, unless `x-outcome` is `partial`",
-    504: "The outcome is unknown; read the key to find out whether the write was applied",
+    504: "The outcome is unknown. A strong read through the same gateway settles a strong write; any other read"
+    " can show the old value although the write lands later",
 }
 
 

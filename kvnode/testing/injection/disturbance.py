@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from kvclient import DeadlineExceeded, KvError, NotConnected, OperationId, OutcomeUnknown, QuorumUnreachable
+from kvclient.errors import RETRY_WITH_ID
 from kvclient.ops.locks.holder import Holder
 from kvclient.ops.requests.context import ClientContext
 from kvclient.recording import Step
@@ -41,7 +42,7 @@ T = TypeVar("T")
 def unknown(operation_id: str | OperationId | None, *, retryable: bool = True) -> OutcomeUnknown:
     """Return the error for a lost request or reply."""
     reason = f"the write may or may not be applied ({CAUSE})"
-    remedy = "retry with its operation id" if operation_id else "read the key to check"
+    remedy = RETRY_WITH_ID if operation_id else "read the key strongly with this client to check"
     error = OutcomeUnknown(f"{reason}: {remedy}", str(operation_id or ""), retryable=retryable)
     error.reason = reason if operation_id else ""
     error.__cause__ = DeadlineExceeded(f"no node replied in time; {CAUSE}")

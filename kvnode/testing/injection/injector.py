@@ -25,7 +25,7 @@ from kvclient.ops.requests import results
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.strong_write import mutate
 from kvclient.ops.transactions.transact import KeySteps
-from kvclient.ops.updates.update import Update
+from kvclient.ops.updates.update import LAST_PART, Update
 from kvclient.recording import Step, TransactionObserver
 from kvclient.tasks import carried
 from kvclient.wire.client_messages import Applied
@@ -279,7 +279,7 @@ class Injector(ObserverWrapper):
         if outer is None or outer.hidden_update is None:
             return await self.inner.update(submit, call)
         fault, operation_id = outer.hidden_update
-        error = unknown(operation_id._replace(part=1))
+        error = unknown(operation_id._replace(part=LAST_PART))
         is_hidden = False
 
         async def submit_alone(call: Update) -> Any:
@@ -306,7 +306,7 @@ class Injector(ObserverWrapper):
         try:
             reply, issued_at_ms = await mutate(self._context, change, call.left_s(), operation_id)
         except OutcomeUnknown as error:
-            error.operation_id = str(operation_id._replace(part=1))
+            error.operation_id = str(operation_id._replace(part=LAST_PART))
             raise
         if not isinstance(reply, Applied):
             return None

@@ -13,5 +13,8 @@ def format_error(error: KvError) -> str:
     if isinstance(error, InvalidRequest) and error.argument in _OPTIONS:
         return f"{_OPTIONS[error.argument]} {error.detail}"
     if isinstance(error, OutcomeUnknown) and error.reason:  # commands cannot retry with an operation id
-        return f"{error.reason}; read the key with --consistency strong to see its current value"
+        return (
+            f"{error.reason}. It can still take effect after a `kvnode get` that does not show it: wait for the"
+            " timeout, read the key, and repeat the change with `kvnode put --etag` or `--create`"
+        )
     return str(error)

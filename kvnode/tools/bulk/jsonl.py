@@ -417,11 +417,16 @@ def _on_one_line(text: str) -> str:
 
 
 def item_json(item: Item) -> str:
-    """Format an item as one JSON object with key, value (or base64), etag, created_at and expires_at."""
+    """Format an item as one JSON object with key, value (or base64), etag, created_at and expires_at.
+
+    Of several siblings, the value is the latest, and a further field lists them all.
+    """
     text = json_text(item)
     created = item.created_at
     expires = item.expires_at
     content = f'"base64":"{_base64(item)}"' if text is None else f'"value":{_on_one_line(text)}'
+    if len(siblings := item.apart()) > 1:
+        content += f',"siblings":[{",".join(map(_sibling, siblings))}]'
     rest = {
         "etag": item.etag,
         "created_at": created.isoformat() if created else None,

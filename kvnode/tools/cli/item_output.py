@@ -15,10 +15,14 @@ if TYPE_CHECKING:
 def print_value(item: Item, raw: bool) -> None:
     """Print a value: JSON on one line, or bytes unchanged. With `raw`, strings are printed without quotes.
 
-    A terminal receives unescaped bytes only with `raw`, because they may contain control sequences.
+    A terminal receives unescaped bytes only with `raw`, because they may contain control sequences. Of several
+    siblings, it prints the latest, with a notice.
     """
     from kvnode.tools.bulk import jsonl
 
+    *older, item = item.apart()
+    if older:
+        output.echo(f"this is the latest of {len(older) + 1} siblings; --json prints them all", err=True)
     if not item.is_json and not raw and output.is_terminal(sys.stdout):
         _print_bytes(item.raw)
     elif not item.is_json or (raw and isinstance(item.value, str)):

@@ -21,9 +21,11 @@ REMEDIES = {
     "NotConnected": "Look up the message in [Troubleshoot](../how-to/troubleshoot.md).",
     "OperationRefused": "Check the key's value, or split it over several keys.",
     "OutcomeUnknown": "[Repeat the call with its operation id](../tutorial/python-client.md"
-    "#handle-errors-and-outcomeunknown), or read the key strongly.",
+    "#handle-errors-and-outcomeunknown), or read the key with the same client.",
     "Overloaded": "Send fewer requests at once, or free disk space; the message says which limit was reached.",
-    "QuorumUnreachable": "Bring back the nodes that `kvnode status` names. Default reads and `w = 1` stores work.",
+    "QuorumUnreachable": "Bring back the nodes that `kvnode status` names. Eventual reads and `w = 1` stores work.",
+    "ResultUnavailable": "Do not repeat the update. Read the key if you need its current value.",
+    "SeveralSiblings": "[Give the store a `merge` function](../explanation/consistency.md#crdts).",
     "StoreFull": "Delete keys, or [raise the budget or let the store evict](../how-to/limit-store-size.md).",
 }
 
@@ -35,7 +37,8 @@ def page() -> Iterator[str]:
     yield (
         "Every error of the client is a [`KvError`](#kverror). **After every error except `OutcomeUnknown`, a "
         "single write or a transaction was not applied.** A batch may have changed some keys; see its error's "
-        "`outcome`. `LockLost` comes after its block has run. "
+        "`outcome`. `LockLost` comes after its block has run, and `ResultUnavailable` and `SeveralSiblings` come from "
+        "the item of a call that has succeeded. "
         "The client has already retried where that is safe, until the call's timeout."
     )
     yield table(("Error", "Remedy"), ((f"[`{name}`](#{name.lower()})", REMEDIES[name]) for name in names))

@@ -16,9 +16,9 @@ def stored(store_type: StoreType, number: int) -> Any:
 
 def recorded(item: Item | None) -> Value:
     """Return the item's number, or its elements or siblings in the form "100+200"."""
-    if item is None or item.value is None:  # the retry of a put returns no siblings if they were deleted since
+    if item is None or item.siblings == [None]:  # the retry of a put returns no siblings if they were deleted since
         return None
-    found = item.value if isinstance(item.value, list) else item.siblings
+    found = item.value if isinstance(item.siblings[0], list) else item.siblings
     return int(found[0]) if len(found) == 1 else "+".join(sorted(map(str, found))) or None
 
 

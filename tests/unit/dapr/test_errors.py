@@ -41,7 +41,8 @@ def test_every_client_error_maps_to_a_kind(cause: kvclient.KvError, kind: Kind, 
 def test_the_causes_cover_every_client_error_class() -> None:
     tried = {type(cause) for cause, _, _ in CAUSES}
     raised = {each for each in kvclient.KvError.__subclasses__() if ".integrations." not in each.__module__}
-    assert raised - {kvclient.ConfigError, kvclient.LockLost, kvclient.LockNotAcquired} <= tried
+    of_items = {kvclient.ResultUnavailable, kvclient.SeveralSiblings}
+    assert raised - of_items - {kvclient.ConfigError, kvclient.LockLost, kvclient.LockNotAcquired} <= tried
 
 
 STATUSES = [(Kind.ETAG_MISMATCH, 409, "ABORTED"), (Kind.UNAVAILABLE, 503, "UNAVAILABLE")]
@@ -136,3 +137,14 @@ def test_a_possibly_applied_bulk_call_has_no_retry_after() -> None:
         joined = errors.combine_failures(Call.SAVE, "s", ["a", "b"], results)
         assert joined is not None
         assert joined.retry_after_s == wait_s
+
+
+@pytest.mark.parametrize(("operation_id", "advice"), [("an id", "through this gateway"), ("", "can still take effect")])
+def test_an_unknown_outcome_has_true_advice_and_does_not_quote_a_rejection(operation_id: str, advice: str) -> None:
+    """R281."""
+    cause = kvclient.DeadlineExceeded("timed out")
+    cause.__cause__ = kvclient.QuorumUnreachable("no quorum; the write was not applied")
+    unknown = kvclient.OutcomeUnknown("unknown", operation_id)
+    unknown.__cause__ = cause
+    message = errors.failed(Call.SAVE, "s", "k", unknown).message
+    assert (advice in message, "not applied" in message) == (True, False)

@@ -46,6 +46,7 @@ async def pages(
     `with_stamps`, a single-replica scan also fetches a stamp for each key, so that each delete needs one round trip
     less.
     """
+    await own.settle(prefix, plan)
     scan = scans.headers(pool, store, prefix, timeout_s, plan=plan, with_stamps=with_stamps)
     shares = holdings(pool, store, prefix)
     nodes = [_listed_by(pool, node, store, prefix, timeout_s, held) for node, held in shares.items()]

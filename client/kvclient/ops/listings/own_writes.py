@@ -55,6 +55,13 @@ class OwnWrites:
         self.fits_any_quorum = False
         """Whether a scan of a quorum may leave out a key's first replica, which gets an eventual write first (R200)."""
 
+    async def settle(self, prefix: str, plan: ReadPlan) -> None:
+        """Before a listing of a majority, settle the client's unknown writes under `prefix` (R281)."""
+        context = self._context
+        writes = context.unsettled(self._prefix + prefix.encode(), plan.strong, plan.r, is_prefix=True)
+        if writes:
+            await context.settle(writes, context.loop.time() + self._timeout_s)
+
     def version(self, key: str) -> Version:
         """Return the highest version of `key` that the caller has seen, or NO_VERSION."""
         return self._seen.version(self._prefix + key.encode())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from kvclient.net.addressing.store_names import StoreNames
@@ -17,6 +18,7 @@ from kvclient.state.locks import Locks
 from kvclient.state.read_cache import ReadCache
 from kvclient.state.series import Series
 from kvclient.state.session import CLIENT_KEYS_MAX, SessionVersions
+from kvclient.state.unknown_writes import UnknownWrite, UnknownWrites
 
 
 class ClientContext:
@@ -25,7 +27,13 @@ class ClientContext:
     Code that needs only the connections takes the `ConnectionPool` instead.
     """
 
-    def __init__(self, pool: ConnectionPool, options: Options) -> None:
+    def __init__(
+        self,
+        pool: ConnectionPool,
+        options: Options,
+        settle: Callable[[ClientContext, Sequence[UnknownWrite], float], Awaitable[None]],
+    ) -> None:
+        """`settle` is `settle.settle`, which reads cannot import, because the writes that it sends build on them."""
         self.pool = pool
         self.loop = pool.loop
         self.router = pool.router
@@ -37,6 +45,9 @@ class ClientContext:
         self.hot_keys = HotKeys(pool.loop)
         self._hot_names = self.hot_keys.running  # saves a lookup in uncompiled code for each strong write
         self.issued = IssuedIds()
+        self.unknown_writes = UnknownWrites()
+        self.unknown_names = self.unknown_writes.by_name  # saves a lookup in uncompiled code for each call
+        self._settle = settle
         self.seen = SessionVersions(keys_max=CLIENT_KEYS_MAX)
         self.cache = ReadCache(pool.loop, pool.stalls)
         self.large_values = LargeValues(BULK_BYTES)
@@ -45,7 +56,7 @@ class ClientContext:
         self.hook = Hook()
         self._owner = pool.new_owner()
         """Closes the connections once no store, call or lease uses this context. The pool must not refer to it."""
-        pool.on_new_cluster = partial(_forget_cluster, self.seen, self.cache, self.locks)
+        pool.on_new_cluster = partial(_forget_cluster, self.seen, self.cache, self.locks, self.unknown_writes)
         pool.on_time_step = self.locks.renew_all
         pool.before_close = self.locks.release_all
 
@@ -73,6 +84,16 @@ class ClientContext:
         """Return whether a further strong write of the key `name` needs a place in `hot_keys`."""
         return name in self._hot_names or self.series.count_incomplete(name) >= IN_FLIGHT_MAX
 
+    def unsettled(self, name: bytes, strong: int, r: int, is_prefix: bool = False) -> list[UnknownWrite]:
+        """Return the unknown writes that must be settled before this read of a key, or of a prefix (R281)."""
+        if not self.unknown_names or not (strong or r >= max(2, self.router.table.settings_for(name).majority)):
+            return []
+        return self.unknown_writes.of(name, is_prefix=is_prefix)
+
+    def settle(self, writes: Sequence[UnknownWrite], deadline_s: float) -> Awaitable[None]:
+        """Make the outcomes of `writes` final. Raises the errors of a read."""
+        return self._settle(self, writes, deadline_s)
+
     def retire(self, series: Series) -> None:
         """Start a new series of operation ids, because an operation of `series` ended with an unknown outcome."""
         if self.series is series:
@@ -82,8 +103,9 @@ class ClientContext:
             self.series = fresh
 
 
-def _forget_cluster(seen: SessionVersions, cache: ReadCache, locks: Locks) -> None:
+def _forget_cluster(seen: SessionVersions, cache: ReadCache, locks: Locks, unknown_writes: UnknownWrites) -> None:
     """Drop the key versions and cached values, and check the leases, after a switch to another cluster (R154)."""
     seen.clear()
     cache.clear()
+    unknown_writes.clear()
     locks.renew_all()

@@ -17,7 +17,7 @@ def run_call[T](call: Call[T], reply: Reply | None = None) -> Coroutine[Any, Any
 
 def _resume(call: Call[Any], reply: Reply) -> Awaitable[Reply]:
     if isinstance(call, Read):
-        reading = read.resume(call.context, call.message, call.deadline_s, call.link, reply, call.seen_version)
+        reading = read.resume_call(call, reply)
         return remedies.of_default_read(reading) if call.plan.is_implied else reading
     if isinstance(call, EventualWrite):
         return eventual_write.resume(call, reply)

@@ -13,6 +13,8 @@ from enum import Enum
 
 from kvclient import runtime
 from kvclient.errors import (
+    MAY_STILL_APPLY,
+    READ_TO_SETTLE,
     RETRY_WITH_ID,
     AccessDenied,
     DeadlineExceeded,
@@ -27,7 +29,10 @@ from kvclient.net.connections.replies import UNSENT, Reply
 from kvclient.ops.requests import remedies
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.retry import PAUSE_S, Attempt, Failover, Won
-from kvclient.wire.client_messages import CHECK_NONE, DELETE, PUT, Failed, Merge, Mutate, Write
+from kvclient.wire.client_messages import CHECK_NONE, DELETE, PUT, REMOVE, Failed, Merge, Mutate, Write
+
+_STRONG_BY_DEFAULT = {"counter": (), "set": (PUT, DELETE, REMOVE), "siblings": (DELETE,)}
+"""The changes of each CRDT that are strong only because they wait for a majority (R280)."""
 
 
 class WriteAttempts[Request: Mutate | Write | Merge, State: Enum](ABC):
@@ -147,11 +152,17 @@ class WriteAttempts[Request: Mutate | Write | Merge, State: Enum](ABC):
             return True
         is_unconditional = message.action in (PUT, DELETE) and message.check == CHECK_NONE
         has_callers_id = not message.first_incomplete
-        return is_unconditional and settings.type == "value" and not has_callers_id
+        if settings.type == "value":
+            return is_unconditional and not has_callers_id
+        is_default_removal = message.action in _STRONG_BY_DEFAULT[settings.type] and message.check == CHECK_NONE
+        return is_default_removal and not has_callers_id
 
     def _permanently_unknown(self, error: KvError) -> OutcomeUnknown:
         text = f"the write may or may not have been applied, and the nodes no longer know which ({error})"
-        return OutcomeUnknown(f"{text}: read the key to check", self.operation_id, retryable=False)
+        remedy = READ_TO_SETTLE if isinstance(self.message, Mutate) else MAY_STILL_APPLY
+        unknown = OutcomeUnknown(f"{text}: {remedy}", self.operation_id, retryable=False)
+        unknown.reason = text
+        return unknown
 
     def unknown(self, error: KvError) -> OutcomeUnknown:
         """Build the OutcomeUnknown to raise when `error` ends a write that may have been applied."""
@@ -163,7 +174,7 @@ class WriteAttempts[Request: Mutate | Write | Merge, State: Enum](ABC):
 def unknown_outcome(context: ClientContext, cause: str, operation_id: str, *, retryable: bool = True) -> OutcomeUnknown:
     """Build the error of a write that may have been applied. `operation_id` is empty if it has none."""
     reason = f"the write may or may not be applied ({cause})"
-    remedy = RETRY_WITH_ID if operation_id else "read the key to check"
+    remedy = RETRY_WITH_ID if operation_id else MAY_STILL_APPLY
     unknown = OutcomeUnknown(f"{reason}: {remedy}", operation_id, retryable=retryable and not context.pool.is_closed)
     if operation_id:
         unknown.reason = reason

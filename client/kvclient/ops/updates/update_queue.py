@@ -31,7 +31,7 @@ from kvclient.item import Item, item_content, item_expires_ms
 from kvclient.operation_ids import OperationId
 from kvclient.ops.requests import results, strong_write
 from kvclient.ops.requests.context import ClientContext
-from kvclient.ops.updates.update import Update
+from kvclient.ops.updates.update import LAST_PART, Update
 from kvclient.wire.client_messages import Applied
 from kvclient.wire.values import Version, version_before
 
@@ -319,10 +319,12 @@ def _has_expired_unsent(call: Update) -> bool:
 def _assign_ids(calls: list[Update], operation_id: OperationId) -> None:
     """Give each call of a batch the operation id of their shared write, with the call's position as its `part`.
 
+    The last call gets `LAST_PART`, so that its retry knows that the key shows its result (R283).
+
     Raises DeadlineExceeded, which prevents the write, if it contains the change of an expired call (R21).
     """
     for call in calls:
         if _has_expired_unsent(call):
             raise call.late()
     for part, call in enumerate(calls, 1):
-        call.operation_id = operation_id._replace(part=part)
+        call.operation_id = operation_id._replace(part=LAST_PART if call is calls[-1] else part)

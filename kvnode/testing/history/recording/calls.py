@@ -389,22 +389,9 @@ def _update(recorder: Recorder, store: Store, method: str, given: Arguments, run
         return new
 
     named = partial(run.func, **{**given, "function": function})
-    if not parse_operation_id(given["operation_id"]).part:
+    if not parse_operation_id(given["operation_id"]).part:  # any other id is from the error of a recorded update
         recorder.log.skip(_NAMED_UPDATE)
-        return named
-
-    async def retry() -> Item:
-        # The id is from the error of a recorded update. The result is a value that the key had during this call.
-        pending = recorder.begin(method, "read", name, origin=origin)
-        try:
-            item: Item = await named()
-        except Exception as error:  # its writes have entries of their own
-            pending.discard(type(error).__name__ if isinstance(error, KvError) else "")
-            raise
-        pending.end(found=item if item_content(item) else None)
-        return item
-
-    return retry
+    return named
 
 
 def _transact(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:

@@ -184,3 +184,12 @@ def put_beside_is_not_deduplicated(patch: Patcher) -> None:
 
 def old_crdt_state_is_always_rejected(patch: Patcher) -> None:
     patch.setattr("kvnode.server.replica.acceptor._is_redundant_crdt_state", lambda state, entry: False)
+
+
+def default_removal_is_merged(patch: Patcher) -> None:
+    for_majority = consistency._is_majority_write
+
+    def only_values(settings: Any, options: Any, w: int) -> bool:
+        return settings.type == "value" and for_majority(settings, options, w)
+
+    patch.setattr(consistency, "_is_majority_write", only_values)

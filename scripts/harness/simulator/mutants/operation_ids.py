@@ -1,4 +1,4 @@
-"""Mutants of the calls that take an operation id or a lease from their caller (R21, R70, R217, R218)."""
+"""Mutants of the calls that take an operation id or a lease from their caller (R21, R70, R217, R218, R281, R283)."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from kvclient.ops.locks.holder import Holder
 from kvclient.ops.requests import ttls
 from kvclient.ops.updates import id_chain
 from kvclient.ops.updates.id_chain import IdChain
+from kvclient.state.unknown_writes import UnknownWrites
+from kvnode.core.paxos import change
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -51,3 +53,13 @@ def refusal_of_one_id_ends_the_chain(patch: Patcher) -> None:
 
 def takeover_is_taken_for_a_renewal(patch: Patcher) -> None:
     patch.setattr(Holder, "owns", lambda holder, item: True)
+
+
+def repeated_outcome_is_not_flagged(patch: Patcher) -> None:
+    """A retried update takes the outcome of another retry's write for that of its own."""
+    patch.setattr(change, "_may_be_update", lambda operation: False)
+
+
+def unknown_writes_are_not_settled(patch: Patcher) -> None:
+    """A read ignores the writes of its client whose outcome is unknown."""
+    patch.setattr(UnknownWrites, "add", lambda table, write: None)

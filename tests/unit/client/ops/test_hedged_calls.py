@@ -326,7 +326,7 @@ async def test_a_converted_write_that_is_not_applied_becomes_eventual_again(
 @with_w_1
 async def test_a_converted_write_in_doubt_is_not_sent_again_and_has_no_id(cluster: Any, kv: kvclient.Kv) -> None:
     contest(cluster.primary("k"), lambda message: m.Failed(message.number, "outcome-unknown", "unknown", 1, "lost"))
-    with pytest.raises(kvclient.OutcomeUnknown, match="read the key to check") as raised:
+    with pytest.raises(kvclient.OutcomeUnknown, match="strongly with this client") as raised:
         await kv.put("k", 1)
     assert raised.value.operation_id == ""
     assert len(cluster.requests(m.Write)) == 1

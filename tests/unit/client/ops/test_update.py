@@ -159,7 +159,7 @@ async def test_each_call_resolves_its_own_unknown_outcome(cluster: Any, kv: kvcl
     assert (await kv.get("n")).value == 3
     await kv.delete("n", consistency="strong")
     if is_applied:
-        assert (await kv.update("n", plus_one, operation_id=unknown[0].operation_id)).value is None
+        assert (await kv.update("n", plus_one, operation_id=unknown[0].operation_id)).value == 1
 
 
 @pytest.mark.slow
@@ -177,7 +177,8 @@ async def test_a_short_timeout_ends_only_its_own_call(cluster: Any, kv: kvclient
     node.release()
     assert (await long_call).value == 2
     assert (await kv.update("n", plus_one)).value == 3
-    assert (await kv.update("n", plus_one, operation_id=unknown.value.operation_id)).value == 3
+    assert (await kv.update("n", plus_one, operation_id=unknown.value.operation_id)).value == 1
+    assert (await kv.get("n")).value == 3
 
 
 async def test_the_outcome_of_a_shared_write_is_kept_for_a_call_that_timed_out(cluster: Any, kv: kvclient.Kv) -> None:
@@ -197,7 +198,8 @@ async def test_the_outcome_of_a_shared_write_is_kept_for_a_call_that_timed_out(c
     node.rule = None
     peer.transport.abort()
     assert (await put).value == 10
-    assert (await kv.update("n", plus_one, operation_id=unknown.value.operation_id)).value == 10
+    assert (await kv.update("n", plus_one, operation_id=unknown.value.operation_id)).value == 1
+    assert (await kv.get("n")).value == 10
 
 
 async def test_the_operation_id_of_an_update_is_rejected_by_other_calls(kv: kvclient.Kv) -> None:

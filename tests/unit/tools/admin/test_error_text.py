@@ -35,9 +35,9 @@ def test_an_invalid_argument_is_named_by_its_option(call: object, message: str) 
     assert message in error_text.format_error(raised_by(call))
 
 
-def test_an_unknown_outcome_suggests_a_strong_read_instead_of_an_operation_id() -> None:
+def test_an_unknown_outcome_suggests_a_conditional_write_instead_of_an_operation_id() -> None:
     error = OutcomeUnknown("it may or may not take effect (why); retry with its operation id", "id")
     error.reason = "it may or may not take effect (why)"
     assert error_text.format_error(error).startswith(error.reason)
     assert "operation id" not in error_text.format_error(error)
-    assert "--consistency strong" in error_text.format_error(error)
+    assert "--etag" in error_text.format_error(error)
