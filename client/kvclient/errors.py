@@ -80,7 +80,7 @@ class LockNotAcquired(KvError):
 
 
 class LockLost(KvError):
-    """The block or the decorated call of a lock has run to its end, but the lock was lost before that.
+    """A lock's block or decorated call has run to its end, or `release` was called, but the lock was lost before.
 
     Another holder may have run at the same time. What the block has done is not undone, so do not simply repeat it.
 
@@ -177,8 +177,9 @@ class NotConnected(KvError):
     """No usable node could be reached. The operation was not applied.
 
     This includes a closed client, a peer that is not a node of this cluster, and nodes that are too old for this
-    client; `retryable` is then False. If a lazy client cannot connect for a call with an `operation_id`, the `outcome`
-    is "unknown", because an earlier call may have applied that id.
+    client; `retryable` is then False. It is also False if the nodes have revoked the client's token, or have denied its
+    credentials for a minute. If a lazy client cannot connect for a call with an `operation_id`, the `outcome` is
+    "unknown", because an earlier call may have applied that id.
 
     Attributes:
         all_refused: True if connecting failed because every address refused the TCP connection, which usually means

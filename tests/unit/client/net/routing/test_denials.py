@@ -82,7 +82,7 @@ async def test_no_call_of_a_locked_out_client_is_retryable_until_it_is_admitted_
     while kv._pool.links or kv._pool.outage.denials.final is None:
         await kv._pool.wait_for_change(1)
     calls = CALLS | {
-        "retry": lambda kv: kv.put("k", 1, operation_id=used_id),
+        "retry": lambda kv: kv.put("retried", 1, operation_id=used_id),
         "connect": lambda _: kvclient.connect(cluster.nodes[0].address),
     }
     errors = await asyncio.gather(*(asyncio.wait_for(call(kv), 5) for call in calls.values()), return_exceptions=True)
