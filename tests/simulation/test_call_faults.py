@@ -545,3 +545,24 @@ def test_a_declared_write_without_an_operation_id_gets_every_fault_and_cannot_be
 
     assert kinds_of(run(program)) == OF_WRITES
     assert {(error.operation_id, error.retryable) for error in unknown} == {("", False)}
+
+
+@pytest.mark.parametrize("method", ["get", "get_many"])
+def test_a_read_with_max_age_can_fail_only_if_it_misses_the_cache(method):
+    async def read(kv, key):
+        await (kv.get(key, max_age=3600) if method == "get" else kv.get_many(["warm", key], max_age=3600))
+
+    async def misses(kv):
+        await retried(lambda: read(kv, "warm"))
+        for number in range(100):
+            with suppress(KvError):
+                await read(kv, f"cold{number}")
+
+    async def hits(kv):
+        await retried(lambda: read(kv, "warm"))
+        for _ in range(100):
+            await kv.get("warm", max_age=3600)
+            await kv.get_many(["warm"], max_age=3600)
+
+    assert kinds_of(run(misses)) == {"delay", "refusal"}
+    assert len({each.site for each in run(hits)}) <= 1, "only the first read, which fills the cache, may get a fault"

@@ -7,7 +7,7 @@ reply was lost has succeeded. Only the program's own call is disturbed, never th
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence, Sized
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence, Sized
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
@@ -26,6 +26,7 @@ from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.strong_write import mutate
 from kvclient.ops.transactions.transact import KeySteps
 from kvclient.ops.updates.update import LAST_PART, Update
+from kvclient.options import parse_max_age_s
 from kvclient.recording import Step, TransactionObserver
 from kvclient.tasks import carried
 from kvclient.wire.client_messages import Applied
@@ -190,6 +191,8 @@ class Injector(ObserverWrapper):
             key = arguments[0] if arguments else options.get("key")
             if (faults := self._faults()) is None or store._is_internal(key):
                 return await run()
+            if outer is not None and method == "get" and _is_cached(store, key, options):
+                return await run()  # the fault of a batch goes to a key that reaches the cluster
             if outer is not None:
                 outer.countdown -= 1
                 if outer.countdown:
@@ -199,6 +202,8 @@ class Injector(ObserverWrapper):
                 if CALLS[method].shape is Shape.SINGLE:
                     return await self._call(store, method, own, key, run)
                 keys = len(key) if isinstance(key, Sized) and not isinstance(key, str) else 1
+                if method == "get_many" and isinstance(key, Collection) and not isinstance(key, str):
+                    keys -= sum(_is_cached(store, each, options) for each in key)
                 own.countdown = faults.rng.randint(1, keys or 1)
                 return await run()
 
@@ -211,7 +216,7 @@ class Injector(ObserverWrapper):
             timeout_s = store._defaults.timeout(options.get("timeout"))
         except KvError:  # the call itself reports an invalid argument
             return await run()
-        possible = await self._possible(store, method, options)
+        possible = await self._possible(store, method, key, options)
         fault = self.draw(outer.method, outer.origin, possible, key) if possible else None
         if fault is None:
             return await run()
@@ -230,10 +235,9 @@ class Injector(ObserverWrapper):
         error = unknown(operation_id, retryable=is_strong or store.type == "value")
         return await fault.write(run, timeout_s, error, needs_quorum=needs_quorum)
 
-    async def _possible(self, store: Store, method: str, options: Arguments) -> Sequence[Kind]:
+    async def _possible(self, store: Store, method: str, key: object, options: Arguments) -> Sequence[Kind]:
         if not CALLS[method].writes:
-            max_age = store._defaults.max_age_s if options.get("max_age") is None else options["max_age"]
-            return () if method == "get" and max_age else _READ  # an answer from the cache cannot fail
+            return () if method == "get" and _is_cached(store, key, options) else _READ
         operation_id = options.get("operation_id")
         if isinstance(lease := options.get("lease"), Lease) and lease.lost._is_over:
             return ()  # the client reports the loss, whatever else goes wrong
@@ -345,6 +349,20 @@ class Injector(ObserverWrapper):
     def transaction(self, lease: Lease | None, timeout_s: float) -> TransactionObserver:
         """Disturb an `atomically` or a `snapshot`."""
         return _Transaction(self, self.inner.transaction(lease, timeout_s), lease, timeout_s)
+
+
+def _is_cached(store: Store, key: object, options: Arguments) -> bool:
+    """Return whether the client's cache has the answer to a `get`, which then cannot fail."""
+    defaults = store._defaults
+    try:
+        max_age_s = defaults.max_age_s if options.get("max_age") is None else parse_max_age_s(options["max_age"])
+        if not max_age_s or options.get("explain"):
+            return False
+        name = defaults.row_name(key)
+        plan = defaults.read_plan("get", options)
+    except KvError:  # the call itself reports an invalid argument
+        return False
+    return store._context.cache.hit(name, plan, store._seen.version(name), max_age_s) is not None
 
 
 def _waits_for_peers(store: Store, method: str, options: Arguments) -> bool:

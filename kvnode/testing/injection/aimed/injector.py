@@ -229,8 +229,8 @@ class SweepInjector(Injector):
             given.variant = "of a key that exists"
         return given
 
-    async def _possible(self, store: Store, method: str, options: Arguments) -> Sequence[Kind]:
-        possible = await super()._possible(store, method, options)
+    async def _possible(self, store: Store, method: str, key: object, options: Arguments) -> Sequence[Kind]:
+        possible = await super()._possible(store, method, key, options)
         return (*possible, "stale read") if cast(Details, details.get()).stale else possible
 
     async def step(self, step: Step[T], given: Details) -> T:
