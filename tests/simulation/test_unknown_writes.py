@@ -185,6 +185,22 @@ def test_a_retry_with_the_callers_id_still_succeeds_after_a_read():
     play(scenario)
 
 
+def test_the_retry_of_an_update_does_not_meet_a_result_that_its_own_read_has_stored():
+    async def scenario(sim, kv):
+        def take_last(stock):
+            assert stock == 1, "sold out"
+            return 0
+
+        saved = kv.new_operation_id(timeout=60)
+        await kv.put("k", 1)
+        with pytest.raises(kvclient.OutcomeUnknown):
+            await kv.update("k", lambda stock: sim.faults.pause(*sim.nodes) or take_last(stock), operation_id=saved)
+        await lose_requests(sim)
+        assert (await kv.update("k", take_last, operation_id=saved)).value == 0
+
+    play(scenario)
+
+
 def test_settling_a_put_does_not_undo_a_later_write_of_its_client():
     async def scenario(sim, kv):
         saved = await unsent_put(sim, kv)

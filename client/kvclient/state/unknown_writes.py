@@ -74,6 +74,12 @@ class UnknownWrites:
                 if not self.by_name[name]:
                     del self.by_name[name]
 
+    def prefer_cancelling(self, operation: OperationId) -> None:
+        """Have the write with this id, if there is one, cancelled instead of repeated."""
+        with self._lock:
+            if (write := self._writes.get(operation)) is not None:
+                self._drop_change(write)
+
     def note_written(self, names: Sequence[bytes]) -> None:
         """Record that a later write of the client has changed these keys."""
         with self._lock:
