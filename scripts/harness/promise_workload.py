@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
 from typing import Any, Final, Literal, NamedTuple, cast
 
-import kvclient
 from kvclient import Kv, KvError, OutcomeUnknown
 from kvclient.operation_ids import parse_operation_id
 from kvnode.testing.checker.keyed import by_key, value_after
@@ -41,8 +40,6 @@ Call = Literal[
     "delete prefix",
 ]
 """The kinds of call. "keep" and "update" write with `ttl="keep"`, and "drop" is a delete on condition of an ETag."""
-_KEEP_CONDITION: Final = None if kvclient.__version__.startswith("0.12.") else ANY_ETAG
-"""A put with `ttl="keep"` needs the key to exist, except in the previous client, which the upgrade test also runs."""
 DEPENDENT: Final[tuple[Call, ...]] = ("touch", "incr", "pop", "keep", "cas", "create", "drop")
 _RECORDED_AS: Final = {
     "get": "read",
@@ -237,7 +234,7 @@ class PromiseWorkload:
         # The numbers are so large that neither a value nor a sum occurs twice.
         value = self._rng.randrange(1, 1 << 48) if f in ("write", "cas", "create", "incr") else None
         ttl_ms = KEEP_TTL if name in ("keep", "update") else round(step.ttl_s * 1000) if value or f == "touch" else 0
-        etag = {"cas": held, "drop": held, "incr existing": ANY_ETAG, "keep": _KEEP_CONDITION}.get(name)
+        etag = {"cas": held, "drop": held, "incr existing": ANY_ETAG, "keep": ANY_ETAG}.get(name)
         by, fields = client, {"etag": etag, "ttl_ms": ttl_ms, "is_final": is_final}
         if name in ("count", "list", "delete prefix"):  # these read a quorum without a round, and return no version
             by, fields["mode"] = "", "quorum"

@@ -15,6 +15,8 @@ from kvnode.testing.simulation.world import SimWorld
 CONFIG = replace(local(3), partitions=4)
 DYNAMO = replace(CONFIG, stores={"default": StoreConfig(w=1)})
 """A cluster whose default puts and deletes are eventual writes with one copy (R256)."""
+ONE_READ = replace(CONFIG, stores={name: replace(store, r=1) for name, store in CONFIG.stores.items()})
+"""A cluster whose default writes are strong, and whose default reads ask one replica (R265)."""
 VOLATILE = replace(CONFIG, stores={"default": StoreConfig(durability="os")})
 
 

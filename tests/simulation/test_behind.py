@@ -8,7 +8,7 @@ from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
-from simulation.small import CONFIG, inside, run, serving
+from simulation.small import ONE_READ, inside, run, serving
 from simulation.test_budgets import apply
 from simulation.test_default_level import cause, until
 
@@ -26,12 +26,12 @@ from scripts.harness.simulator.run import run as run_scenario
 KEYS = [f"k{number}" for number in range(16)]
 LARGE = b"x" * 10_000
 STORES = (
-    StoreConfig("views", type="counter"),
+    StoreConfig("views", type="counter", r=1),
     StoreConfig("cache", bytes_max=8 * len(LARGE), when_full="evict"),
     StoreConfig("sessions", bytes_max=20 * len(LARGE)),
 )
-PLAIN = replace(CONFIG, partitions=8)
-WITH_STORES = replace(PLAIN, stores={**CONFIG.stores, **{store.name: store for store in STORES}})
+PLAIN = replace(ONE_READ, partitions=8)
+WITH_STORES = replace(PLAIN, stores={**ONE_READ.stores, **{store.name: store for store in STORES}})
 SLOW_REPAIR = replace(PLAIN, limits=Limits(repair_bytes_per_s=65_536))
 
 

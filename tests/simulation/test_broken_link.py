@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from simulation.small import CONFIG, inside, run, serving
+from simulation.small import ONE_READ, inside, run, serving
 from simulation.test_behind import KEYS, LARGE, listed, live_keys, reach_only, values, write
 
 from kvclient.wire.status import CATCHING_UP
@@ -19,8 +19,8 @@ from scripts.harness.simulator.mutants import behind
 pytestmark = pytest.mark.slow
 
 CACHE = StoreConfig("cache", replicas=1, bytes_max=20 * len(LARGE), when_full="evict")
-WITH_CACHE = replace(CONFIG, partitions=8, stores={**CONFIG.stores, "cache": CACHE})
-FIVE = replace(local(5), partitions=4, stores={"default": StoreConfig(replicas=5)})
+WITH_CACHE = replace(ONE_READ, partitions=8, stores={**ONE_READ.stores, "cache": CACHE})
+FIVE = replace(local(5), partitions=4, stores={"default": StoreConfig(replicas=5, r=1)})
 
 
 def cut(world: SimWorld, one: str, other: str, *, is_broken: bool = True) -> None:
@@ -91,10 +91,10 @@ async def keys_without_another_replica_are_still_evicted(world: SimWorld) -> Non
 
 
 CASES = [
-    (reads_and_writes_follow_the_majority_without_repair, CONFIG, behind.broken_link_counts_as_healthy),
+    (reads_and_writes_follow_the_majority_without_repair, ONE_READ, behind.broken_link_counts_as_healthy),
     (both_ends_are_behind_until_the_link_is_back, FIVE, behind.broken_link_counts_as_healthy),
-    (scans_follow_a_peer_that_cannot_connect, CONFIG, behind.broken_link_counts_as_healthy),
-    (the_writes_of_a_peer_that_dies_behind_the_link_arrive, CONFIG, behind.survivors_compare_only_once),
+    (scans_follow_a_peer_that_cannot_connect, ONE_READ, behind.broken_link_counts_as_healthy),
+    (the_writes_of_a_peer_that_dies_behind_the_link_arrive, ONE_READ, behind.survivors_compare_only_once),
     (keys_without_another_replica_are_still_evicted, WITH_CACHE, behind.broken_link_stops_eviction),
 ]
 
@@ -108,7 +108,7 @@ def test_the_scenario_fails_only_with_its_mutant(scenario, config, mutant, monke
         run(world := serving(config), scenario(world))
 
 
-@inside(serving)
+@inside(lambda: serving(ONE_READ))
 async def test_the_wait_ends_when_the_unheard_peer_dies(world: SimWorld) -> None:
     cut(world, "n1", "n3")
     await asyncio.sleep(8)

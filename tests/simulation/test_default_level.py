@@ -1,4 +1,4 @@
-"""What one client sees at the default level while a node is away and after it returns (R111-R113).
+"""What one client sees with reads of one replica while a node is away and after it returns (R111-R113).
 
 The tests of a write that only one replica has use a store with `w = 1`.
 """
@@ -11,7 +11,7 @@ from dataclasses import replace
 from itertools import permutations, product
 
 import pytest
-from simulation.small import CONFIG, DYNAMO, inside, run, serving, serving_dynamo
+from simulation.small import DYNAMO, ONE_READ, inside, run, serving, serving_dynamo
 
 import kvclient
 from kvclient import Delete, Put
@@ -71,7 +71,7 @@ def lose_writes_from(world: SimWorld, host: SimHost) -> None:
 
 
 @pytest.mark.reaches("cached-promise-lacks-quorum")
-@inside(serving)
+@inside(lambda: serving(ONE_READ))
 async def test_a_put_at_a_cut_off_node_fails_as_not_applied_and_names_the_remedy(world: SimWorld):
     async with kvclient.connect(world.addresses) as kv:
         await kv.put("k", 1)  # leaves a cached promise
@@ -125,7 +125,7 @@ async def test_a_read_returns_the_newest_reply_while_the_only_copy_is_unreachabl
         assert (await kv.get("k")).value == "newer"
 
 
-@inside(serving)
+@inside(lambda: serving(ONE_READ))
 async def test_the_checks_send_nothing_on_a_healthy_cluster(world: SimWorld) -> None:
     async with kvclient.connect(world.addresses) as kv:
         before = count_requests(kv)
@@ -139,7 +139,7 @@ async def test_the_checks_send_nothing_on_a_healthy_cluster(world: SimWorld) -> 
 
 
 @pytest.mark.slow
-@inside(lambda: serving(replace(CONFIG, stores={"default": StoreConfig(gc_grace_s=60)})))
+@inside(lambda: serving(replace(ONE_READ, stores={"default": StoreConfig(r=1, gc_grace_s=60)})))
 async def test_the_client_forgets_a_version_that_was_purged(world: SimWorld) -> None:
     async with kvclient.connect(world.addresses) as kv:
         await kv.delete("k", consistency="strong", timeout=1)
@@ -352,7 +352,7 @@ async def test_catching_up_ends_under_constant_writes_and_with_a_dead_peer(world
         assert writer.cancel()
 
 
-@inside(lambda: serving(replace(CONFIG, limits=Limits(hint_bytes_max=0))))
+@inside(lambda: serving(replace(ONE_READ, limits=Limits(hint_bytes_max=0))))
 async def test_without_hints_a_node_catches_up_by_anti_entropy(world: SimWorld) -> None:
     away = world.owners(NAME)[0]
     async with kvclient.connect(world.addresses) as kv:
@@ -367,7 +367,7 @@ async def test_without_hints_a_node_catches_up_by_anti_entropy(world: SimWorld) 
 
 
 @pytest.mark.slow
-@inside(lambda: serving(replace(local(9), partitions=32, limits=Limits(hints_max=1))))
+@inside(lambda: serving(replace(local(9), stores=ONE_READ.stores, partitions=32, limits=Limits(hints_max=1))))
 async def test_a_returning_node_catches_up_within_one_retry_interval_for_each_peer(world: SimWorld) -> None:
     """R32: the node serves one session at a time, and the peers that it rejects must not back off."""
     away = world.hosts[-1]
@@ -488,7 +488,7 @@ async def test_a_transaction_that_cannot_read_the_own_write_is_unknown_only_if_i
 
 
 @pytest.mark.slow
-@inside(serving)
+@inside(lambda: serving(ONE_READ))
 async def test_a_snapshot_finishes_beside_steady_transfers(world: SimWorld) -> None:
     keys, rng = [f"account{number}" for number in range(20)], world.stream("transfers")
 

@@ -35,7 +35,7 @@ class ClockJumps:
             for index in view.others:
                 self._dialer.measure_clock(index)
             for link in self._dialer.links:
-                if link is not None and link.greeting.get("version", 0) >= m.CLOCK_JUMPED_VERSION:
+                if link is not None:
                     link.send(m.ClockJumped())
         elif self._clock.is_in_doubt() and not any(self._is_awaited(index) for index in view.others):
             self._clock.end_doubt()

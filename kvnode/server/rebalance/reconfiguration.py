@@ -453,7 +453,7 @@ class Reconfiguration:
         return bool(streaming) and now_s < self._streamed_s + self.stalled_s
 
     def _still_streaming(self, reports: Reports) -> list[str]:
-        """Return the usable nodes that have not reported the end of their streams. Release 0.12 reports no streams."""
+        """Return the usable nodes that have not reported the end of their streams."""
         view = self._view
         usable = self._usable()
         number = view.membership.number
