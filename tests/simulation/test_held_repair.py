@@ -43,7 +43,7 @@ async def let_n3_miss_writes(world, fault="kill"):
 async def stale_keys(world):
     """Return the keys whose old value a new client reads with R=1."""
     async with kvclient.connect(world.addresses) as kv:
-        return [key for key in KEYS if (await kv.get(key)).value == "old"]
+        return [key for key in KEYS if (await kv.get(key, r=1)).value == "old"]
 
 
 @pytest.mark.slow
@@ -98,7 +98,7 @@ async def test_a_node_that_holds_hints_can_leave(world):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_cut_off", [False, True])
-@pytest.mark.parametrize("options", [{}, {"r": 2}, {"r": 3}, {"consistency": "quorum"}])
+@pytest.mark.parametrize("options", [{"r": 1}, {"r": 2}, {"r": 3}, {"consistency": "quorum"}])
 @inside(held)
 async def test_looking_at_a_key_repairs_nothing_and_predicts_the_next_read(world, options, is_cut_off):
     await let_n3_miss_writes(world)

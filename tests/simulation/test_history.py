@@ -157,7 +157,7 @@ def test_a_stale_read_is_reported_with_its_calls_faults_and_remedy():
         sim.faults.slow("n2", delay=0.001)
         sim.faults.heal()
         await put_on_one_side(sim, kv, other, history)
-        await kv.get("tea")
+        await kv.get("tea", r=1)
 
     report = report_of(program, local(3))
     assert [
@@ -173,7 +173,7 @@ def test_a_stale_read_is_reported_with_its_calls_faults_and_remedy():
 
 
 @pytest.mark.slow
-def test_a_default_read_that_misses_a_default_put_is_stale_and_needs_only_a_quorum_read():
+def test_an_eventual_read_that_misses_a_default_put_is_stale_and_needs_only_a_quorum_read():
     async def program(sim, kv, other, history):
         await kv.put("tea", 1, w=3)
         sim.faults.kill("n3")
@@ -181,7 +181,7 @@ def test_a_default_read_that_misses_a_default_put_is_stale_and_needs_only_a_quor
         sim.faults.kill("n1", "n2")
         sim.faults.restart("n3")
         await asyncio.sleep(2)
-        await kv.get("tea")
+        await kv.get("tea", r=1)
 
     report = report_of(program, local(3))
     report.assert_passed()

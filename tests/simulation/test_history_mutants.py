@@ -196,7 +196,7 @@ async def read_one_replica_after_a_put_to_all(sim, kv, other):
     for node in sim.nodes:
         async with kvclient.connect(sim.address, zone=f"zone{node[1:]}") as reader:
             await kv.put("a", node, consistency="eventual", w=3)
-            await reader.get("a")
+            await reader.get("a", r=1)
 
 
 DEFAULT_SCHEDULES = {

@@ -343,7 +343,7 @@ def is_strong(monkeypatch):
 
 
 @pytest.mark.patches
-def test_reads_are_strong_only_for_the_holder_and_its_new_tasks_and_only_while_it_holds(is_strong):
+def test_reads_are_strong_for_all_tasks_of_the_holders_client_and_only_while_it_holds(is_strong):
     async def scenario(sim, kv, other):
         async def read_later(event):
             await event.wait()
@@ -356,7 +356,7 @@ def test_reads_are_strong_only_for_the_holder_and_its_new_tasks_and_only_while_i
             assert await asyncio.create_task(is_strong(kv))
             assert not await is_strong(second)
             acquired.set()
-            assert not await earlier
+            assert await earlier
         released.set()
         assert (await outlasting, await is_strong(kv)) == (False, False)
 
@@ -366,7 +366,7 @@ def test_reads_are_strong_only_for_the_holder_and_its_new_tasks_and_only_while_i
         await lease.lost
         assert not await is_strong(kv)
 
-    play(scenario, nodes=3)
+    play(scenario, nodes=3, stores={"default": StoreConfig(r=1)})
 
 
 @pytest.mark.patches
@@ -381,13 +381,14 @@ def test_an_option_or_a_store_with_a_number_for_w_still_decides_under_a_lock(is_
         async with kvclient.connect(f"kvnode://{sim.address}?r=1") as by_url, by_url.lock("job", ttl=TTL_S):
             assert not await is_strong(by_url)
 
-    play(scenario, nodes=3, stores={"cache": StoreConfig(w=1)})
+    play(scenario, nodes=3, stores={"default": StoreConfig(r=1), "cache": StoreConfig(w=1)})
 
 
 @pytest.mark.patches
-def test_the_locks_of_get_or_compute_and_keep_alive_make_no_read_strong(is_strong):
+def test_the_lock_of_get_or_compute_makes_reads_strong_but_keep_alive_does_not(is_strong):
     async def scenario(sim, kv, other):
         async with kv.keep_alive("me", 1, ttl=TTL_S):
-            assert (await kv.get_or_compute("page", lambda: is_strong(kv))).value is False
+            assert not await is_strong(kv)
+            assert (await kv.get_or_compute("page", lambda: is_strong(kv))).value is True
 
-    play(scenario, nodes=3)
+    play(scenario, nodes=3, stores={"default": StoreConfig(r=1)})

@@ -15,18 +15,21 @@ from kvclient.ops.listings.own_writes import OwnWrites
 from kvclient.store.prefixes import PrefixCalls
 from kvclient.testing import Simulator
 from kvnode.config import local
+from kvnode.local.replication import Replication
 from kvnode.server import messages as m
 
 KEYS = [f"k{number:02}" for number in range(20)]
 
 
 def run(scenario, *arguments, nodes=3, **options):
+    """Run `scenario` in stores with `r = 1`, where a listing reads one replica unless `options` choose a level."""
+
     async def connected(sim):
         async with kvclient.connect(sim.address, **options) as kv:
             await asyncio.sleep(1)
             await scenario(kv, sim, *arguments)
 
-    Simulator(local(nodes))(connected, seeds=1)
+    Simulator(Replication(r=1).applied_to(local(nodes)))(connected, seeds=1)
 
 
 async def values(store, **options):
@@ -101,7 +104,7 @@ def test_scans_of_typed_and_crdt_stores_see_the_clients_own_transaction():
         await sets.transact(dict.fromkeys(KEYS[:15], Delete()))
         assert [await sets.count(), await sets.delete_prefix("k"), await sets.delete_prefix("k")] == [5, 5, 0]
 
-    run(scenario, consistency="eventual")
+    run(scenario)
 
 
 async def scan_after_writes_to_a_cut_off_node(kv, sim):
@@ -113,7 +116,7 @@ async def scan_after_writes_to_a_cut_off_node(kv, sim):
 
 
 def test_a_scan_returns_no_value_that_the_client_has_overwritten():
-    run(scan_after_writes_to_a_cut_off_node, consistency="eventual")
+    run(scan_after_writes_to_a_cut_off_node)
 
 
 async def delete_after_writes_to_a_cut_off_node(kv, sim, level="strong", by_another_client=False):

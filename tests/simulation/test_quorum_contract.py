@@ -115,7 +115,8 @@ def contract_cases():
 def expected(name, need, kind, store_w, setting, source, alive):
     """Return what the contract says of a call on three replicas, of which `alive` are up."""
     level = 2 if "consistency" in setting else 1
-    w, r = setting.get("w", 2 if store_w == MAJORITY else level), setting.get("r", level)
+    w = setting.get("w", 2 if store_w == MAJORITY else level)
+    r = setting.get("r", 2 if store_w == MAJORITY and w > 1 else level)  # R265
     own_w, own_r = (2, 2) if source == "store" else (max(w, 2), max(r, 2))
     if kind == "counter" and need == "write" and name.startswith(("put", "delete")):
         need = "round"

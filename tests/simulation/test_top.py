@@ -64,8 +64,8 @@ async def test_culprits_stand_out_among_twenty_ordinary_clients_five_minutes_lat
     assert [doing(row) for row in found["clients"][:4]] == [
         ("strong put", "default", "video/7"),
         ("scan", "default", "order/*"),
-        ("eventual get", "default", "page-views"),
-        ("eventual get", "default", "user/*"),
+        ("strong get", "default", "page-views"),
+        ("strong get", "default", "user/*"),
     ]
     assert len(found["clients"]) + found["others"]["clients"] == len(work)
     assert doing(found["largest"][0]) == ("strong put", "default", "video/7")
