@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 AS_PROCESS_1 = ["unshare", "--map-current-user", "--pid", "--fork", "--kill-child"]
 PROGRAM = """
-import asyncio, os, pathlib, signal
+import asyncio, os, pathlib, signal, time
 from kvnode.tools.cli import app, termination
 from kvnode.util import destination
 
@@ -42,6 +42,11 @@ def test_a_terminated_command_removes_its_partial_file(tmp_path: Path) -> None:
 
 def test_a_command_that_is_blocked_on_a_pipe_ends_too(tmp_path: Path) -> None:
     assert run(tmp_path, wait="os.read(os.pipe()[0], 1)", cleanup_s=1) == -signal.SIGTERM
+
+
+def test_a_second_signal_ends_a_command_at_once(tmp_path: Path) -> None:
+    wait = "time.sleep(0.3); signal.raise_signal(signal.SIGTERM); os._exit(1)"
+    assert run(tmp_path, wait=wait) == -signal.SIGTERM
 
 
 def test_process_1_ends_too(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
@@ -15,6 +16,8 @@ from typing import NoReturn
 
 CLEANUP_S = 5
 """How long a command may clean up after SIGTERM. It may be blocked, for example on a pipe without a reader."""
+ECHO_S = 0.1
+"""A second SIGTERM within this time is ignored, because `timeout` signals both the process and its group."""
 
 
 def interrupt(number: int, frame: FrameType | None) -> None:
@@ -25,23 +28,25 @@ def interrupt(number: int, frame: FrameType | None) -> None:
 
 @contextmanager
 def on_sigterm() -> Iterator[None]:
-    """Interrupt the block on SIGTERM, and then end the process as that signal does."""
-    is_terminated = False
+    """Interrupt the block on SIGTERM, and then end the process as that signal does. A second one ends it now."""
+    terminated_s: float | None = None
 
     def terminate(number: int, frame: FrameType | None) -> None:
-        nonlocal is_terminated
-        if not is_terminated:  # `timeout` signals both the process and its group, which must not cut the cleanup short
-            is_terminated = True
+        nonlocal terminated_s
+        if terminated_s is None:
+            terminated_s = time.monotonic()
             signal.signal(signal.SIGALRM, lambda *_: _die())
             signal.alarm(CLEANUP_S)
             interrupt(number, frame)
+        elif time.monotonic() > terminated_s + ECHO_S:
+            _die()
 
     if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:  # the parent may have chosen to ignore it
         signal.signal(signal.SIGTERM, terminate)
     try:
         yield
     finally:
-        if is_terminated:
+        if terminated_s is not None:
             _die()
         if signal.getsignal(signal.SIGTERM) is terminate:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
