@@ -8,7 +8,8 @@ A snapshot belongs to one client connection, and no other connection can read it
 or at its time limit. The snapshot is closed with its connection, when its lease ends, when the disk or
 SQLite's journal is full, or when its private copy fails.
 
-A follower's snapshot also lists the rows that have changed since an earlier one of the same connection (R263).
+A follower's snapshot also lists the rows that have changed since an earlier one of the same connection (R263). It
+is closed if `kvnode compact` has waited for it in vain, because the follower simply takes another.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ _CHANGES_PAGE_KEYS: Final = 4000
 _PAGE_BYTES: Final = 512 * 1024
 _LAST_BACKUP: Final = "last-backup"
 _LAST_POINT: Final = "last-point"
+_ERASING: Final = "`kvnode compact` is erasing deleted values"
 _CLOSED: Final = "it has closed the snapshot; see its log"
 
 _log: Final = logging.getLogger("kvnode")
@@ -50,6 +52,7 @@ class _Lease:
         self.snapshot = snapshot
         self.time_ms = time_ms
         self.ends_s = ends_s
+        self.is_of_follower = False
         self.changes: list[bytes] | None = None
         """The keys of the rows that may have changed since the follower's earlier snapshot, or None if unknown."""
         self.pause: TimerHandle | None = None
@@ -108,6 +111,8 @@ class Snapshots:
                 self._close(lease)
                 continue
             why = "its lease has ended" if now_s > lease.ends_s else self._lack_of_room()
+            if lease.is_of_follower and self._engine.is_erasure_held:
+                why = why or _ERASING
             if why:
                 _log.warning("closing the snapshot of a backup, because %s", why)
                 self._close(lease)
@@ -130,11 +135,13 @@ class Snapshots:
             # A follower checks an earlier snapshot while it takes further ones.
             if earlier.link is request.link and (not is_marked or earlier.number == message.number):
                 self._close(earlier)
-        if obstacle := self._obstacle(message.epoch):
+        must_yield = is_marked and self._engine.is_erasure_held
+        if obstacle := (_ERASING if must_yield else self._obstacle(message.epoch)):
             request.fail(codes.OVERLOADED, obstacle)
             return
         ends_s = self._clock.monotonic_s() + m.SNAPSHOT_LEASE_S
         lease = _Lease(request.link, message.number, self._engine.snapshot(), self._clock.wall_ms(), ends_s)
+        lease.is_of_follower = is_marked
         self._leases.append(lease)
         self._engine.groups.pause()
         lease.pause = self._timers.call_later(message.pause_ms / 1000, partial(self._resume, lease))

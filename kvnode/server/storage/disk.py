@@ -23,7 +23,7 @@ from weakref import WeakSet
 from kvnode.config import Limits
 from kvnode.core.model.record import KeyState
 from kvnode.server.storage import backends, row_codec, row_delta
-from kvnode.server.storage.database import Backend, Database, LastRun, Recovery
+from kvnode.server.storage.database import HELD_BY_BACKUP, Backend, Database, LastRun, Recovery
 from kvnode.server.storage.engine import Footprint
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.group_commit import Callback
@@ -89,6 +89,7 @@ class DiskEngine:
         self.put_meta = groups.put_meta
         self.remove_meta = groups.remove_meta
         self.may_have_rows = self._rows.may_have_rows
+        self.is_erasure_held = False
         self._scans: WeakSet[Generator[Any] | Snapshot] = WeakSet()
         self._closed = False
         self.keys_by_name = self._rows.keys_by_name
@@ -211,6 +212,12 @@ class DiskEngine:
         def erase_database(is_cancelled: Callable[[], bool]) -> None:
             nonlocal leftover
             leftover = self._database.erase(is_cancelled)
+            if leftover == HELD_BY_BACKUP and not is_cancelled():
+                self.is_erasure_held = True  # a continuous backup never ends, but it can take its snapshot again
+                try:
+                    leftover = self._database.erase(is_cancelled)
+                finally:
+                    self.is_erasure_held = False
 
         def on_log_erased() -> None:
             log.is_erasing = False

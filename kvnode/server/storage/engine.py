@@ -94,6 +94,10 @@ class Engine(Protocol):
         """
 
     @property
+    def is_erasure_held(self) -> bool:
+        """Whether `erase` has waited in vain for snapshots to close, and is trying once more."""
+
+    @property
     def has_reserve(self) -> bool:
         """Whether the disk still has room for the engine's own flushes and compactions.
 

@@ -103,6 +103,7 @@ class MemoryEngine:
     ) -> None:
         self.disk = disk or MemoryDisk()
         self.has_reserve = True
+        self.is_erasure_held = False
         self.has_index = True
         """Set it to False to simulate a name index that is still being built."""
         self.syncs = 0

@@ -264,12 +264,21 @@ class SqliteDatabase:
                     if self._is_journal_due():
                         self._publish(will_continue=True)
                 time.sleep(0.001)  # Locks are not fair, so a waiting flush needs this chance.
-            with self._writing("compacted"):
-                self._publish()
-                leftover = interface.HELD_BY_BACKUP if self._frozen else self._rebuild(is_cancelled)
-            return leftover or self._await_empty_journal(is_cancelled)
+            return self._rebuild_between_snapshots(is_cancelled) or self._await_empty_journal(is_cancelled)
         except StorageError as error:
             return str(error)
+
+    def _rebuild_between_snapshots(self, is_cancelled: Callable[[], bool]) -> str:
+        """Wait until no snapshot is open, because one would keep all old pages, and then call `_rebuild`."""
+        deadline_s = time.monotonic() + interface.RELEASE_WAIT_S
+        while True:
+            with self._writing("compacted"):
+                self._publish()
+                if not self._frozen:
+                    return self._rebuild(is_cancelled)
+            if time.monotonic() >= deadline_s or is_cancelled():
+                return interface.HELD_BY_BACKUP
+            time.sleep(0.05)
 
     def _rebuild(self, is_cancelled: Callable[[], bool]) -> str:
         """Replace all pages with those of a clean copy. Return "", or the reason why that is impossible."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import threading
 from dataclasses import replace
 
 import pytest
@@ -90,6 +91,28 @@ async def test_a_backup_that_keeps_removed_rows_is_reported(disk, tmp_path, monk
     snapshot.close()
     assert await erase(disk) == ""
     assert (files_with(disk, removed, tmp_path), dict(disk.scan(b"", END))) == ([], kept)
+
+
+@pytest.mark.parametrize("is_short", [True, False])
+async def test_erasing_waits_for_a_snapshot_and_then_asks_for_it_to_be_closed(disk, tmp_path, monkeypatch, is_short):
+    _, removed = await fill(disk, 30)
+    snapshot = disk.snapshot()
+    await done(disk.compact, b"", END)
+    monkeypatch.setattr(database, "RELEASE_WAIT_S", 60 if is_short else 0)
+    erasing = asyncio.create_task(done(disk.erase))
+    erase_database = disk._database.erase
+    held = []
+
+    def erase_while_the_node_watches(is_cancelled):
+        held.append(disk.is_erasure_held)
+        if is_short or disk.is_erasure_held:
+            monkeypatch.setattr(database, "RELEASE_WAIT_S", 60)
+            threading.Timer(0.3, snapshot.close).start()
+        return erase_database(is_cancelled)
+
+    monkeypatch.setattr(disk._database, "erase", erase_while_the_node_watches)
+    assert (await erasing, held, disk.is_erasure_held) == ("", [False] if is_short else [False, True], False)
+    assert files_with(disk, removed, tmp_path) == []
 
 
 @pytest.mark.parametrize("engine_name", ["sqlite"], indirect=True)
