@@ -119,6 +119,10 @@ async def test_no_command_replaces_the_file_of_a_running_follower(cluster: Any, 
             refused = cluster.kvnode(*words)
             assert (refused.returncode, cause in refused.stderr) == (2, True), refused.stderr
         await points(follower, path)
+        assert cluster.kvnode("put", "last", "1").returncode == 0
         follower.terminate()
-        assert "Traceback" not in follower.communicate()[1]
-    assert sorted(each.name for each in tmp_path.glob("shop.db*")) == ["shop.db", "shop.db-lock"]
+        said = follower.communicate()[1]
+    assert "Traceback" not in said
+    # A busy machine may need more than the three seconds.
+    assert "it took more than" in said or ("stored the last point" in said and history(path)[-1]["last"] == 1), said
+    assert sorted(each.name for each in tmp_path.glob("shop.db*")) == ["shop.db", "shop.db-lock", "shop.db-reserve"]

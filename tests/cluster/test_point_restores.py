@@ -84,17 +84,56 @@ def test_a_bad_deploy_is_undone_from_the_point_that_its_preview_names(cluster: R
         assert values(cluster, "orders") == {"changed": "broken", "created": "broken", "repaired": "broken"}
 
         orders.put("repaired", "by hand")
-        assert restore("--only", "-", stdin=preview).returncode == 3
+        assert restore("--only", "-", "--delete", stdin=preview).returncode == 3
         assert values(cluster, "orders") == {"changed": "paid", "deleted": "open", "repaired": "by hand"}
         with orders.lock("locks/a", ttl=60) as lock:
             assert lock.token > token
 
         preview = restore("--at", good, "--dry-run", "--jsonl", store="junk").stdout
-        assert "1 key deleted" in restore("--only", "-", stdin=preview, store="junk").stdout
+        assert "1 key deleted" in restore("--only", "-", "--delete", stdin=preview, store="junk").stdout
 
     assert cluster.kvnode("backup", str(tmp_path / "before.gz"), "--from", str(path)).returncode == 0
     nodes = json.loads(cluster.kvnode("status", "--json").stdout)["nodes"]
     assert [(node["last_backup_ms"], node["last_point_ms"] > 0) for node in nodes] == [(0, True)] * 3
+
+
+def test_one_preview_undoes_a_tenant_in_several_stores_and_deletes_only_on_request(new_cluster, tmp_path: Path) -> None:
+    path = tmp_path / "shop.db"
+    stores = ["carts", "orders", "users"]
+    with new_cluster("shop", nodes=1) as cluster, kvclient.sync.connect(cluster.addresses) as kv:
+
+        def restore(*words: str, stdin: str = ""):
+            return cluster.kvnode("restore", str(path), *words, stdin=stdin.encode())
+
+        def everything() -> list[dict[str, object]]:
+            return [values(cluster, name) for name in stores]
+
+        for name in stores:
+            kv.store(name).put_many({"acme/1": "good", "acme-2/1": "good"})
+        with following(cluster, path):
+            good = next_point(path).describe()
+        for name in stores:
+            kv.store(name).put_many({"acme/1": "broken", "acme/2": "broken", "acme-2/1": "paid", "acme-2/2": "new"})
+        damaged = everything()
+        chosen = ["--at", good, "--match", "acme/*", *(f"--store={name}" for name in stores)]
+        preview = restore(*chosen, "--dry-run", "--jsonl").stdout
+        listed = [(line["store"], line["key"]) for line in map(json.loads, preview.splitlines())]
+        assert listed == [(name, key) for name in stores for key in ("acme/1", "acme/2")]
+
+        refused = restore("--only", "-", stdin=preview)
+        assert (refused.returncode, everything()) == (2, damaged)
+        assert "would delete 3 keys that the point lacks ('acme/2' in store 'carts', " in refused.stderr
+        edited = preview.replace('"users","key":"acme/1"', '"users","key":"acme/9"')
+        assert (restore("--only", "-", "--delete", stdin=edited).returncode, everything()) == (2, damaged)
+
+        done = json.loads(restore("--only", "-", "--delete", "--json", stdin=preview).stdout)["stores"]
+        assert [(each["store"], each["replaced"], each["deleted"]) for each in done] == [(s, 1, 1) for s in stores]
+        assert everything() == [{"acme/1": "good", "acme-2/1": "paid", "acme-2/2": "new"}] * 3
+
+        for name in stores:
+            kv.store(name).delete_many(["acme/1", "acme-2/1"])
+        assert restore(*chosen).returncode == 0
+        assert everything() == [{"acme/1": "good", "acme-2/2": "new"}] * 3
 
 
 def test_a_partial_restore_without_only_counts_the_keys_that_it_has_left(new_cluster, tmp_path: Path) -> None:

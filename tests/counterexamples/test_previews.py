@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+from contextlib import ExitStack
 from dataclasses import replace
 from datetime import timedelta
 from unittest.mock import patch
@@ -25,6 +26,7 @@ from kvnode.tools.bulk.importing import importer
 from kvnode.tools.bulk.restore import differences
 from kvnode.tools.bulk.restore.preview import Window, preview
 from kvnode.tools.bulk.restore.restore_part import Part, restore_selected
+from kvnode.tools.bulk.restore.selection import Selection
 from kvnode.tools.bulk.restore.sorted_part import sorted_part
 from scripts.harness.simulator.mutants import backups
 
@@ -66,10 +68,12 @@ class Shop:
                 )
         return {each.key: differences.as_json(each) for each in self.found}
 
-    async def restore(self, lines, encoding="utf-8", **options):
+    async def restore(self, lines, encoding="utf-8", *, deletes_under=None):
         async with kvclient.connect(self.world.addresses) as kv:
-            with sorted_part(self.file, "orders", "") as saved:
-                differences.select("undo", io.BytesIO("\n".join(lines).encode(encoding)), saved, "orders", **options)
+            with sorted_part(self.file, "orders", "") as saved, ExitStack() as stack:
+                selection = Selection("undo", io.BytesIO("\n".join(lines).encode(encoding)), stack, ["orders"])
+                part = Part("orders", deletes_under or "")
+                selection.select({part: saved}, can_delete=deletes_under is not None, may_delete=True)
                 return await restore_selected(kv, Target((), ()), JOB, saved, self.summary, Part("orders"))
 
     async def values(self):

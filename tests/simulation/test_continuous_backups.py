@@ -24,12 +24,13 @@ from kvnode.server import messages as m
 from kvnode.server.storage.engine import Footprint
 from kvnode.testing.simulation.world import MAIN, SimWorld
 from kvnode.tools.admin import store_settings
-from kvnode.tools.bulk.backup import archive, backup
+from kvnode.tools.bulk.backup import archive, backup, snapshot
 from kvnode.tools.bulk.continuous import reader, writer
 from kvnode.tools.bulk.continuous.follower import Follower, Job
 from kvnode.tools.bulk.continuous.identity import OtherCluster
 from kvnode.tools.bulk.continuous.increments import Increments
 from kvnode.tools.bulk.continuous.verification import verify
+from kvnode.tools.cli import termination
 
 pytestmark = pytest.mark.slow
 
@@ -45,13 +46,23 @@ def path(tmp_path: Path) -> Path:
 def log(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The follower's warnings."""
     lines: list[str] = []
-    monkeypatch.setattr(logging.getLogger("kvnode.follower"), "warning", lambda text, *args: lines.append(text % args))
+
+    def warning(text: str, *args: object) -> None:
+        if "it was interrupted again" not in args:  # `following` ends most followers that way
+            lines.append(text % args)
+
+    monkeypatch.setattr(logging.getLogger("kvnode.follower"), "warning", warning)
     return lines
 
 
 @asynccontextmanager
 async def following(
-    world: SimWorld, path: Path, job: Job = EVERY_SECOND, source: type[Increments] = Increments
+    world: SimWorld,
+    path: Path,
+    job: Job = EVERY_SECOND,
+    source: type[Increments] = Increments,
+    *,
+    is_killed: bool = True,
 ) -> AsyncIterator[writer.Writer]:
     """Run a follower during the block. An error that has stopped it is raised at the end."""
     seeds = world.addresses.split(",")[:3]
@@ -62,6 +73,9 @@ async def following(
             yield file
         finally:
             task.cancel()
+            while is_killed and not task.done():  # a second signal leaves no time for a last point
+                await asyncio.sleep(0)
+                task.cancel()
             await asyncio.wait([task])
         if not task.cancelled():
             task.result()
@@ -265,11 +279,61 @@ async def test_the_file_remembers_keep_and_store(world: SimWorld, path: Path) ->
     assert history(path)[-1] == {"order/7": "erased", "ignored": 1}
 
 
+@pytest.mark.parametrize("is_reachable", [True, False])
+@inside(serving)
+async def test_it_tries_a_last_point_when_it_is_stopped(
+    world: SimWorld, path: Path, log: list[str], is_reachable: bool
+) -> None:
+    async with following(world, path, Job(60), is_killed=False):
+        await asyncio.sleep(2)
+        await put(world, "order", "paid")
+        for host in [] if is_reachable else world.hosts:
+            world.network.wire(MAIN, host.name).is_blocked = True
+        stopped_s = asyncio.get_running_loop().time()
+    assert asyncio.get_running_loop().time() - stopped_s < termination.CLEANUP_S
+    assert history(path) == [{}, {"order": "paid"}][: 1 + is_reachable]
+    assert [line.startswith("could not store a last point") for line in log] == [True] * (not is_reachable)
+
+
+@inside(serving)
+async def test_only_a_follower_gives_up_its_snapshot_for_an_erasure(world: SimWorld, path: Path) -> None:
+    async with (
+        kvclient.connect(world.addresses) as kv,
+        kvclient.connect(world.addresses) as other,
+        snapshot.taken(kv),
+        snapshot.taken(other, marks=snapshot.Marks()),
+    ):
+        for host in world.hosts:
+            host.engine.is_erasure_held = True
+        await asyncio.sleep(2)
+        assert [host.node.snapshots.count for host in world.hosts] == [1, 1, 1]
+    async with following(world, path) as file:
+        await asyncio.sleep(3)
+        assert file.newest is None
+        for host in world.hosts:
+            host.engine.is_erasure_held = False
+        await asyncio.sleep(3)
+        assert file.newest is not None
+
+
+WITH_CACHE = {"default": StoreConfig(), "cache": StoreConfig("cache", replicas=1)}
+
+
+@inside(lambda: serving(replace(CONFIG, partitions=16, stores=WITH_CACHE)))
+async def test_it_needs_only_the_stores_that_it_follows(world: SimWorld, path: Path) -> None:
+    async with following(world, path, Job(1, stores=["default"])):
+        world.crash(2)
+        for value in (1, 2):
+            await put(world, "order", value)
+            await asyncio.sleep(5)
+            assert history(path)[-1] == {"order": value}
+
+
 @inside(serving)
 async def test_it_goes_on_once_its_disk_has_room(world: SimWorld, path: Path, log: list[str]) -> None:
     async with following(world, path) as file:
         await asyncio.sleep(0.9)
-        file.reader.db.execute("PRAGMA max_page_count = 20")
+        file.reader.db.execute("PRAGMA max_page_count = 30")
         await put(world, "large", "x" * 200_000)
         await asyncio.sleep(5)
         assert not any(history(path))

@@ -12,17 +12,46 @@ import errno
 import io
 import os
 import select
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from tempfile import SpooledTemporaryFile, gettempdir
 from typing import IO, Any
+
+from kvclient import InvalidRequest
 
 BATCH_CHARS = 256 << 10
 """`LineWriter` writes its lines once they have this many characters."""
 _CLOSE_CHECK_S = 0.1
+_SPOOLED_BYTES_MAX = 1 << 20
 
 
 def can_pause(file: IO[Any]) -> bool:
     """Return whether reading or writing `file` may wait for another process or for the user."""
     return not file.seekable() or file.isatty()
+
+
+@contextmanager
+def spooling(what: str, owner: ExitStack) -> Iterator[IO[bytes]]:
+    """A context manager for writing `what` to a temporary file, which is then rewound, and lasts as long as `owner`.
+
+    A small file stays in memory. Any OSError within the block becomes InvalidRequest.
+    """
+    file = SpooledTemporaryFile(_SPOOLED_BYTES_MAX)  # noqa: SIM115
+
+    @owner.callback
+    def close() -> None:
+        with suppress(OSError):  # closing the file repeats a failed write
+            file.close()
+
+    try:
+        yield file
+        file.flush()
+        file.seek(0)
+    except OSError as error:
+        raise InvalidRequest(
+            f"cannot write {what} to {gettempdir()}: {error.strerror or error}; set TMPDIR to a directory with"
+            " free space"
+        ) from error
 
 
 class PipeReader(io.RawIOBase):

@@ -141,7 +141,7 @@ def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, 
 @json_option
 def backup(
     file: Path, cluster: ClusterOptions, pace: int, wait_s: int | None, require_snapshot: bool, as_json: bool,
-    follow: bool, source: Path | None, at: At | None, **following: Any,
+    follow: bool, source: Path | None, at: At | None, stores: list[str], **following: Any,
 ) -> None:  # fmt: skip
     """Write all keys of all stores to FILE, compressed and checksummed, while the cluster keeps serving.
 
@@ -158,10 +158,13 @@ def backup(
     The command requires a quorum, and a user with the permission "admin" or, for a snapshot only, "backup". The nodes
     export the time of the last complete backup as a metric.
 
+    With --store, the backup has only those stores, and needs only their replicas. It does not count in that metric.
+
     With --follow, FILE is a continuous backup, from which `kvnode restore --at` restores a chosen moment. The command
     takes a snapshot every ten seconds, and stores what differs from the previous one as a "point". It runs until it is
     stopped, waits out outages and membership changes, and continues an existing FILE. It refuses any other file, and
-    exits with code 2 if the addresses lead to another cluster. No other command replaces such a file.
+    exits with code 2 if the addresses lead to another cluster. No other command replaces such a file. When it is
+    stopped, it tries a last point for three seconds; a second signal ends it at once.
 
     Run --follow on another machine near the nodes, because each snapshot pauses their writes for one round trip. If
     that takes over 25 ms, or if SQLite nodes keep copying their databases, it warns and takes fewer points.
@@ -175,40 +178,44 @@ def backup(
     is_adaptive = click.get_current_context().get_parameter_source("pace") is click.core.ParameterSource.DEFAULT
     fixed_pace = None if is_adaptive else pace / 100
     if follow:
-        run_follower(file, cluster, fixed_pace, **following)
+        run_follower(file, cluster, fixed_pace, stores=stores, **following)
         return
     if wait_s is None:
         wait_s = _SNAPSHOT_WAIT_S if require_snapshot else 0
-    work = partial(take, path=file, pace=fixed_pace, require_snapshot=require_snapshot, wait_s=wait_s)
-    summary = cluster.run(work) if source is None else _write_point(source, at, file)
+    work = partial(
+        take, path=file, pace=fixed_pace, require_snapshot=require_snapshot, wait_s=wait_s, stores=stores or None
+    )
+    summary = cluster.run(work) if source is None else _write_point(source, at, file, stores or None)
     echo(to_json(summary.stats()) if as_json else f"{file}: {summary.describe()}", err=destination.is_stdout(file))
 
 
-def _write_point(source: Path, at: At | None, file: Path) -> Summary:
-    from kvnode.tools.bulk.backup import archive
-    from kvnode.tools.bulk.backup.former_backup import FormerBackup
-    from kvnode.tools.bulk.continuous import choice, reader
+def _write_point(source: Path, at: At | None, file: Path, stores: list[str] | None) -> Summary:
+    from kvnode.tools.bulk.continuous.extraction import extract
 
-    with reader.opened(source) as opened:
-        point = choice.select(opened, at)
-        choice.check_stores(opened, point, None)
-        with archive.writing(file, "backup") as output:
-            former = FormerBackup(file)
-            summary = opened.write_backup(point, output)
-            former.keep_unless_superseded(output, summary)
-            return summary
+    return extract(source, at, file, stores)
 
 
-@command(short_help="Restore a backup, or one store or prefix of it.")
+@command(short_help="Restore a backup, or some stores or keys of it.")
 @click.argument("file", type=click.Path(dir_okay=False))
 @target_options
 @timeout_option
 @click.option("--check", is_flag=True, help="Only verify FILE and print a summary; no cluster is needed.")
 @_at_option
-@click.option("--store", "only", metavar="NAME", help="Restore only this store, into a cluster that may be in use.")
+@click.option(
+    "--store",
+    "stores",
+    metavar="NAME",
+    multiple=True,
+    help="Restore only this store, into a cluster that may be in use; may be repeated.",
+)
 @click.option("--prefix", help="With --store, restore only the keys that start with this text.")
+@click.option(
+    "--match",
+    metavar="PATTERN",
+    help="With --store, restore only the keys that match this Redis pattern as a whole, such as 'acme/*'.",
+)
 @click.option("--overwrite", is_flag=True, help="With --store, also replace the keys that exist.")
-@click.option("--into", metavar="NAME", help="With --store, restore into the store of this name instead.")
+@click.option("--into", metavar="NAME", help="With one --store, restore into the store of this name instead.")
 @click.option("--dry-run", is_flag=True, help="With --store, list the keys that differ, and write nothing.")
 @click.option(
     "--since",
@@ -228,7 +235,13 @@ def _write_point(source: Path, at: At | None, file: Path) -> Summary:
     "--only",
     "selection",
     metavar="PREVIEW",
-    help="With --store, restore exactly the keys in this output of --jsonl, unless they have changed since.",
+    help="Restore exactly the keys in this output of --jsonl, unless they have changed since.",
+)
+@click.option(
+    "--delete",
+    "may_delete",
+    is_flag=True,
+    help="With --only, delete the listed keys that were created after the point.",
 )
 @click.option(
     "--concurrency", type=click.IntRange(1, 4096), default=512, show_default=True, help="Number of concurrent writes."
@@ -244,8 +257,9 @@ def restore(
     cluster: ClusterOptions,
     check: bool,
     at: At | None,
-    only: str | None,
+    stores: tuple[str, ...],
     prefix: str | None,
+    match: str | None,
     overwrite: bool,
     into: str | None,
     dry_run: bool,
@@ -253,6 +267,7 @@ def restore(
     until: datetime | None,
     as_lines: bool,
     selection: str | None,
+    may_delete: bool,
     concurrency: int,
     progress: Path | None,
     as_json: bool,
@@ -269,23 +284,29 @@ def restore(
     The lock-tokens key of each store is raised to the time in microseconds, so that no fencing token is issued twice,
     even if you restore the same backup again.
 
-    With --store, the cluster may be in use. Only the missing keys of that store are created, including those that were
-    deleted on purpose since the backup. Other keys stay, locks are skipped, and no fencing token is lowered.
+    With --store, the cluster may be in use. Only the missing keys of those stores are created, including those that
+    were deleted on purpose since the backup. Other keys stay, locks are skipped, and no fencing token is lowered.
 
     To undo bad writes and keep the good ones, save the output of --dry-run --jsonl, remove the lines of the keys to
     keep, and pass the file to --only. A key that has changed since is kept and reported, and the exit code is 3.
+    One preview may cover several stores, and --only needs no --store.
 
     FILE may also be a continuous backup, even while `kvnode backup --follow` writes it. The point that --at selects is
-    first written to TMPDIR. With --at, --dry-run also lists the keys that were created since that point, and --only
-    deletes those whose lines you keep. A preview names its point, so --only needs no --at.
+    first written to TMPDIR. With --at, --dry-run also lists the keys that were created since that point. --only deletes
+    such keys with --delete, and otherwise refuses their lines. A preview names its point, so --only needs no --at.
     """
     from kvnode.tools.bulk.importing import importer
     from kvnode.tools.bulk.restore.preview import Window
     from kvnode.tools.bulk.restore.restore_part import Part
     from kvnode.tools.cli import restoring
 
-    if only is None and ((prefix, into, selection) != (None, None, None) or overwrite or dry_run):
-        raise click.UsageError("--prefix, --overwrite, --into, --only and --dry-run require --store NAME")
+    names = list(dict.fromkeys(stores))
+    if not names and ((prefix, match, into) != (None, None, None) or overwrite or dry_run):
+        raise click.UsageError("--prefix, --match, --overwrite, --into and --dry-run require --store NAME")
+    if into is not None and len(names) > 1:
+        raise click.UsageError("--into takes the keys of only one --store")
+    if may_delete and selection is None:
+        raise click.UsageError("--delete requires --only, with a preview from --store NAME --dry-run --jsonl")
     if (since or until or as_lines) and not dry_run:
         raise click.UsageError(
             "--since, --until and --jsonl require --store NAME --dry-run; --only restores the result"
@@ -296,7 +317,7 @@ def restore(
         raise click.UsageError("use either --json for the counts or --jsonl for the keys, not both")
     if selection is not None and (dry_run or progress or selection == file):
         raise click.UsageError("--only needs a file other than the backup, and takes neither --dry-run nor --progress")
-    if only is not None and check:
+    if (names or selection is not None) and check:
         raise click.UsageError("--check verifies the whole file; use --dry-run to see what --store would restore")
     is_readable = file == importer.STDIN or os.access(file, os.R_OK)  # any other file has an error of its own
     if at is not None and is_readable and not restoring.is_continuous(file):
@@ -307,9 +328,11 @@ def restore(
     tried_s = cluster.timeout or (url.options if url else {}).get("timeout", importer.TIMEOUT_S)
     cluster.default_timeout = tried_s
     job = importer.ImportJob(file, "default", True, tried_s, "strong", concurrency, False, progress, again=False)
-    part = None if only is None else Part(only, prefix or "", overwrite, into)
+    keys = Part("", prefix or "", overwrite, into, match)
     window = Window(since, until) if since or until else None
-    request = restoring.Request(cluster, job, part, at, window, selection, dry_run, as_lines, as_json)
+    request = restoring.Request(
+        cluster, job, names, keys, at, window, selection, may_delete, dry_run, as_lines, as_json
+    )
     sys.exit(restoring.restore(request))
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 EVERY_S = 10.0
 _DAY_S = 86_400
 _KEEP_S_MAX = 36_500 * _DAY_S
-_NEEDING_FOLLOW = ("every_s", "keep_s", "stores", "all_stores")
+_NEEDING_FOLLOW = ("every_s", "keep_s", "all_stores")
 _NOT_WITH_FOLLOW = ("wait_s", "require_snapshot", "as_json")
 _NOT_WITH_FROM = ("follow", "pace", "wait_s", "require_snapshot", *_NEEDING_FOLLOW)
 
@@ -39,6 +39,12 @@ def _keep(context: click.Context, option: click.Parameter, text: str | None) -> 
     if not 1 <= keep_s <= _KEEP_S_MAX:
         raise click.BadParameter(f"the time must be from 1s to 36500d, not {text!r:.80}")
     return keep_s
+
+
+def _stores(context: click.Context, option: click.Parameter, names: Sequence[str]) -> list[str]:
+    for name in names:
+        store_prefix(name)
+    return sorted(set(names))
 
 
 def follow_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -66,8 +72,8 @@ def follow_options(command: Callable[..., None]) -> Callable[..., None]:
             "stores",
             metavar="NAME",
             multiple=True,
-            help="With --follow, keep only this store; may be repeated. Default: what FILE remembers, at first all"
-            " stores.",
+            callback=_stores,
+            help="Save only this store; may be repeated. Default: all stores, or with --follow, what FILE remembers.",
         ),
         click.option("--all", "all_stores", is_flag=True, help="With --follow, keep all stores again."),
     )
@@ -106,8 +112,6 @@ def run_follower(
 
     if stores and all_stores:
         raise click.UsageError("use either --all or --store, not both")
-    for store in stores:
-        store_prefix(store)
     target = cluster.target
     given = cluster.client_options()
 

@@ -5,10 +5,10 @@ The command imports this module only when it runs, so that other commands start 
 
 from __future__ import annotations
 
-import shutil
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
-from tempfile import TemporaryFile
 from typing import IO, TYPE_CHECKING, NamedTuple
 
 from kvclient import InvalidRequest, Kv, KvError
@@ -16,14 +16,15 @@ from kvclient.wire.lock_keys import TOKENS
 from kvnode.tools.admin.error_text import format_error
 from kvnode.tools.admin.output import as_json as to_json
 from kvnode.tools.admin.output import echo, notice
-from kvnode.tools.bulk.backup import archive
+from kvnode.tools.bulk.backup import archive, declare
 from kvnode.tools.bulk.backup.archive import Summary, Tally
 from kvnode.tools.bulk.importing import importer
 from kvnode.tools.bulk.importing.importer import ImportJob, Report
 from kvnode.tools.bulk.restore import differences
 from kvnode.tools.bulk.restore.preview import Window, preview
-from kvnode.tools.bulk.restore.restore import run_restore
+from kvnode.tools.bulk.restore.restore import check_type, run_restore
 from kvnode.tools.bulk.restore.restore_part import (
+    CHANGED,
     Part,
     PartReport,
     check_part,
@@ -31,14 +32,15 @@ from kvnode.tools.bulk.restore.restore_part import (
     restore_part,
     restore_selected,
 )
-from kvnode.tools.bulk.restore.sorted_part import SortedPart, sorted_part
+from kvnode.tools.bulk.restore.selection import Selection
+from kvnode.tools.bulk.restore.sorted_part import sorted_part
 from kvnode.tools.cli.options import ClusterOptions
 from kvnode.util.continuous_mark import is_continuous_backup
 
 # The modules of a continuous backup are imported late, because they need sqlite3, which some builds of Python lack.
 if TYPE_CHECKING:
     from kvnode.tools.bulk.continuous.choice import At
-    from kvnode.tools.bulk.restore.from_point import PointBackup
+    from kvnode.tools.bulk.restore.from_point import Pin, PointBackup
 
 
 class Request(NamedTuple):
@@ -46,14 +48,22 @@ class Request(NamedTuple):
 
     cluster: ClusterOptions
     job: ImportJob
-    part: Part | None
+    stores: list[str]
+    """The stores of --store. Without any, a restore covers the whole backup, or the stores that --only lists."""
+    keys: Part
+    """The options that apply to each of the stores, as the part of a store without a name."""
     at: At | None
     window: Window | None
     selection: str | None
     """The file of --only."""
+    may_delete: bool
     is_dry_run: bool
     as_lines: bool
     as_json: bool
+
+    def parts(self, stores: Iterable[str]) -> list[Part]:
+        """Return the part to restore of each of `stores`."""
+        return [self.keys._replace(store=store) for store in stores]
 
 
 def is_continuous(file: str) -> bool:
@@ -77,38 +87,136 @@ def check(file: str, at: At | None, *, as_json: bool) -> int:
 
 def restore(request: Request) -> int:
     """Restore or preview what `request` asks for, print the result, and return the exit code."""
-    done = _from_point(request) if is_continuous(request.job.file) else _from_backup(request)
+    reports = []
+    with ExitStack() as stack:
+        for done in (_from_point if is_continuous(request.job.file) else _from_backup)(request, stack):
+            reports.append(done)
+            if not request.as_json:
+                _describe(request, done)
     if request.as_json:
-        echo(to_json(done.stats()))
-    elif isinstance(done, PartReport):
+        is_single = len(request.stores) == 1 or not (request.stores or request.selection is not None)
+        echo(to_json(reports[0].stats() if is_single else {"stores": [done.stats() for done in reports]}))
+    codes = [done.exit_code for done in reports if done.exit_code]
+    # Keys that have changed since the preview must not hide that another store has failed.
+    return min(codes, key=lambda code: code == CHANGED, default=importer.DONE)
+
+
+def _describe(request: Request, done: Report | PartReport) -> None:
+    if isinstance(done, PartReport):
         echo(done.describe(predicts=not (request.window or request.as_lines)), err=request.as_lines)
     else:
         echo(done.describe() + ("; counts and digests match the backup" if done.is_complete else ""))
-    return done.exit_code
 
 
-def _from_backup(request: Request) -> Report | PartReport:
-    cluster, job, part, *_ = request
-    with archive.verified(job.file, rereads=True) as (file, summary):
-        notice(f"{job.file}: {summary.describe()}")
-        if part is None:
-            return cluster.run(lambda kv: run_restore(kv, cluster.target, job, file, summary), is_bulk=True)
-        check_part(summary, part)
-        if request.is_dry_run:
-            return _preview(request, file, summary, part)
-        if request.selection is None:
-            done = cluster.run(lambda kv: restore_part(kv, cluster.target, job, file, summary, part), is_bulk=True)
-            return _with_newer_keys(cluster, done, file)
-        with sorted_part(file, part.store, part.prefix) as saved:
-            with importer.opened(request.selection) as lines:
-                differences.select(request.selection, lines, saved, part.destination)
-            return _restore_selected(request, saved, summary, part)
-
-
-def _restore_selected(request: Request, saved: SortedPart, summary: Summary, part: Part) -> PartReport:
-    """Restore the keys of `--only`. Their preview has counted the newer keys, so the store is not scanned again."""
+def _from_backup(request: Request, stack: ExitStack) -> Iterator[Report | PartReport]:
     cluster, job, *_ = request
-    return cluster.run(lambda kv: restore_selected(kv, cluster.target, job, saved, summary, part), is_bulk=True)
+    selection, parts = _read_selection(request, stack, needs_point=False)
+    file, summary = stack.enter_context(archive.verified(job.file, rereads=True))
+    notice(f"{job.file}: {summary.describe()}")
+    for part in parts:
+        check_part(summary, part)
+    if selection is not None:
+        yield from _restore_selected(request, stack, selection, file, summary, parts, can_delete=False)
+    elif request.is_dry_run:
+        yield from _preview(request, file, summary, parts)
+    elif parts:
+        _check_types(cluster, summary, parts)
+        for part in parts:
+            work = partial(restore_part, target=cluster.target, job=job, file=file, summary=summary, part=part)
+            yield _with_newer_keys(cluster, cluster.run(work, is_bulk=True), file)
+    else:
+        yield cluster.run(lambda kv: run_restore(kv, cluster.target, job, file, summary), is_bulk=True)
+
+
+def _from_point(request: Request, stack: ExitStack) -> Iterator[Report | PartReport]:
+    from kvnode.tools.bulk.restore import from_point
+
+    cluster, job, *_ = request
+    at = request.at
+    job = job._replace(at=at.text if at else "")
+    selection, parts = _read_selection(request, stack, needs_point=True)
+    if selection is not None and not parts:
+        return
+    pin = _pin(request, job, selection, parts)
+    backup = stack.enter_context(from_point.written(Path(job.file), at, pin, [part.store for part in parts] or None))
+    file, summary, point, counters = backup
+    job = job._replace(point_ms=point.time_ms)
+    # Only then does a key that the point lacks count as a difference.
+    has_newer = request.keys.into is None and (selection is not None or (request.is_dry_run and at is not None))
+    for part in parts:
+        _check_part(backup, part, may_be_empty=has_newer)
+
+    async def restore_all(kv: Kv) -> Report:
+        report = await run_restore(kv, cluster.target, job, file, summary)
+        if report.is_complete:
+            await from_point.raise_counters(kv, counters)
+        return report
+
+    async def restore_one(part: Part, kv: Kv) -> PartReport:
+        done = await restore_part(kv, cluster.target, job, file, summary, part)
+        if done.run.is_complete and part.selects(TOKENS):
+            await from_point.raise_counters(kv, {part.destination: counters[part.store]})
+        return done
+
+    if selection is not None:
+        yield from _restore_selected(request, stack, selection, file, summary, parts, can_delete=has_newer)
+    elif request.is_dry_run:
+        yield from _preview(request, file, summary, parts, point.describe(), lists_newer=has_newer)
+    elif parts:
+        _check_types(cluster, summary, parts)
+        for part in parts:
+            yield _with_newer_keys(cluster, cluster.run(partial(restore_one, part), is_bulk=True), file)
+    else:
+        yield cluster.run(restore_all, is_bulk=True)
+
+
+def _pin(request: Request, job: ImportJob, selection: Selection | None, parts: list[Part]) -> Pin | None:
+    """Return the point that the preview or an interrupted restore names, if there is one."""
+    from kvnode.tools.bulk.restore.from_point import Pin, interrupted
+
+    if selection is not None:
+        return None if selection.point_ms is None else Pin(selection.point_ms, selection.name, is_preview=True)
+    if request.is_dry_run:
+        return None
+    restored: list[Part | None] = [*parts] or [None]
+    return next(filter(None, (interrupted(job, request.cluster.target, part) for part in restored)), None)
+
+
+def _read_selection(request: Request, stack: ExitStack, *, needs_point: bool) -> tuple[Selection | None, list[Part]]:
+    """Return the preview of --only, if there is one, and the parts to restore."""
+    parts = request.parts(request.stores)
+    if request.selection is None:
+        return None, parts
+    stores = [part.destination for part in parts]
+    with importer.opened(request.selection) as lines:
+        selection = Selection(request.selection, lines, stack, stores, needs_point=needs_point)
+    return selection, parts or request.parts(sorted(selection.stores))
+
+
+def _restore_selected(
+    request: Request, stack: ExitStack, selection: Selection, file: IO[bytes], summary: Summary, parts: list[Part],
+    *, can_delete: bool,
+) -> Iterator[PartReport]:  # fmt: skip
+    """Restore the keys of `--only`. Their preview has counted the newer keys, so no store is scanned again."""
+    cluster, job, *_ = request
+    sorted_parts = {part: stack.enter_context(sorted_part(file, part.store, part.prefix, part.match)) for part in parts}
+    selection.select(sorted_parts, can_delete=can_delete, may_delete=request.may_delete)
+    _check_types(cluster, summary, parts)
+    for part, saved in sorted_parts.items():
+        work = partial(restore_selected, target=cluster.target, job=job, saved=saved, summary=summary, part=part)
+        yield cluster.run(work, is_bulk=True)
+
+
+def _check_types(cluster: ClusterOptions, summary: Summary, parts: list[Part]) -> None:
+    """Raise InvalidRequest for a later store of the wrong type, before the first store is written."""
+
+    async def check_all(kv: Kv) -> None:
+        for part in parts[1:]:
+            if not declare.undeclared(kv, summary, [part.store]):
+                check_type(kv, part.store, summary.stores[part.store])
+
+    if parts[1:]:
+        cluster.run(check_all, is_bulk=True)
 
 
 def _with_newer_keys(cluster: ClusterOptions, done: PartReport, file: IO[bytes]) -> PartReport:
@@ -119,72 +227,12 @@ def _with_newer_keys(cluster: ClusterOptions, done: PartReport, file: IO[bytes])
     if not done.run.is_complete:
         return done
     try:
-        with sorted_part(file, done.part.store, done.part.prefix) as saved:
+        with sorted_part(file, done.part.store, done.part.prefix, done.part.match) as saved:
             cluster.run(lambda kv: count_newer_keys(kv, saved, done), is_bulk=True)
     except KvError as error:  # the restore itself has succeeded
         notice(f"warning: cannot count the live keys that the backup lacks: {format_error(error)}")
         return done._replace(has_all_newer=False)
     return done
-
-
-def _from_point(request: Request) -> Report | PartReport:
-    from kvnode.tools.bulk.restore import from_point
-
-    cluster, job, part, at, *_ = request
-    if part is not None and request.selection is not None:
-        return _selected_from_point(request, part, request.selection)
-    job = job._replace(at=at.text if at else "")
-    pin = None if request.is_dry_run else from_point.interrupted(job, cluster.target, part)
-    with from_point.written(Path(job.file), at, pin, part.store if part else None) as backup:
-        file, summary, point, counters = backup
-        job = job._replace(point_ms=point.time_ms)
-
-        async def restore_all(kv: Kv) -> Report:
-            report = await run_restore(kv, cluster.target, job, file, summary)
-            if report.is_complete:
-                await from_point.raise_counters(kv, counters)
-            return report
-
-        if part is None:
-            return cluster.run(restore_all, is_bulk=True)
-        lists_newer = request.is_dry_run and at is not None and part.into is None
-        _check_part(backup, part, may_be_empty=lists_newer)
-        if request.is_dry_run:
-            return _preview(request, file, summary, part, point.describe(), lists_newer=lists_newer)
-        return _part_from_point(cluster, job, backup, part)
-
-
-def _part_from_point(cluster: ClusterOptions, job: ImportJob, backup: PointBackup, part: Part) -> PartReport:
-    from kvnode.tools.bulk.restore import from_point
-
-    async def work(kv: Kv) -> PartReport:
-        done = await restore_part(kv, cluster.target, job, backup.file, backup.summary, part)
-        if done.run.is_complete and TOKENS.startswith(part.prefix):
-            await from_point.raise_counters(kv, {part.destination: backup.counters[part.store]})
-        return done
-
-    done = cluster.run(work, is_bulk=True)
-    return _with_newer_keys(cluster, done, backup.file)
-
-
-def _selected_from_point(request: Request, part: Part, selection: str) -> PartReport:
-    from kvnode.tools.bulk.restore import from_point
-
-    _, job, _, at, *_ = request
-    with ExitStack() as stack:
-        with importer.opened(selection) as given:  # it may be a pipe, and is read twice: for its point and its keys
-            lines = stack.enter_context(TemporaryFile())
-            shutil.copyfileobj(given, lines)
-            lines.seek(0)
-        time_ms = differences.point_of(selection, lines)
-        lines.seek(0)
-        pin = None if time_ms is None else from_point.Pin(time_ms, selection, is_preview=True)
-        backup = stack.enter_context(from_point.written(Path(job.file), at, pin, part.store))
-        _check_part(backup, part, may_be_empty=part.into is None)
-        saved = stack.enter_context(sorted_part(backup.file, part.store, part.prefix))
-        deletes_under = part.prefix if part.into is None else None
-        differences.select(selection, lines, saved, part.destination, deletes_under=deletes_under)
-        return _restore_selected(request, saved, backup.summary, part)
 
 
 def _check_part(backup: PointBackup, part: Part, *, may_be_empty: bool) -> None:
@@ -199,10 +247,16 @@ def _check_part(backup: PointBackup, part: Part, *, may_be_empty: bool) -> None:
 
 
 def _preview(
-    request: Request, file: IO[bytes], summary: Summary, part: Part, point: str = "", *, lists_newer: bool = False
-) -> PartReport:
+    request: Request,
+    file: IO[bytes],
+    summary: Summary,
+    parts: list[Part],
+    point: str = "",
+    *,
+    lists_newer: bool = False,
+) -> list[PartReport]:
     cluster, job, *_ = request
-    table = differences.Table()
+    table = differences.Table(shows_store=len(parts) > 1)
 
     def show(difference: differences.Difference) -> None:
         if request.as_lines:
@@ -210,18 +264,17 @@ def _preview(
         elif not request.as_json:
             table.add(difference)
 
-    is_complete = False
+    reports: list[PartReport] = []
     try:
-        with sorted_part(file, part.store, part.prefix) as saved:
-            done = cluster.run(
-                lambda kv: preview(
-                    kv, cluster.target, job, saved, summary, part, show, request.window, lists_newer=lists_newer
-                ),
-                is_bulk=True,
-            )
-        is_complete = done.run.is_complete
+        for part in parts:
+            with sorted_part(file, part.store, part.prefix, part.match) as saved:
+                work = partial(
+                    preview, target=cluster.target, job=job, saved=saved, summary=summary, part=part, show=show,
+                    window=request.window, lists_newer=lists_newer,
+                )  # fmt: skip
+                reports.append(cluster.run(work, is_bulk=True))
     finally:
-        if request.as_lines and not is_complete:
+        if request.as_lines and sum(done.run.is_complete for done in reports) < len(parts):
             echo(differences.INCOMPLETE_LINE)
     table.flush()
-    return done
+    return reports

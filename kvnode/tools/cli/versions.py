@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import sys
-from itertools import islice
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -13,8 +16,12 @@ from kvnode.tools.admin import output
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, store_option, target_options
 
+if TYPE_CHECKING:
+    from kvnode.tools.bulk.continuous.history import Change
+
 _NOT_FOUND = 1
 _ROWS_AT_ONCE = 500
+_BYTES_AT_ONCE = 1 << 20
 
 
 @command(short_help="List the values of a key in a continuous backup.")
@@ -38,6 +45,7 @@ def versions(key: str, source: Path, cluster: ClusterOptions, as_json: bool) -> 
 
     The command reads only FILE, and needs no cluster. The exit code is 1 if no point has the key.
     """
+    from kvnode.tools.bulk import pipes
     from kvnode.tools.bulk.continuous import choice, history, reader
 
     store = cluster.store
@@ -45,19 +53,43 @@ def versions(key: str, source: Path, cluster: ClusterOptions, as_json: bool) -> 
         f"{store}{key}".encode()
     except UnicodeEncodeError as error:
         raise InvalidRequest(f"the key {key!r:.80} or its store is not valid Unicode; both are UTF-8") from error
-    is_found = False
-    with reader.opened(source) as file, output.step("reading", "changes") as step:
-        changes = step.counting(history.changes(file, store, key))
-        while some := list(islice(changes, _ROWS_AT_ONCE)):
-            if as_json:
-                output.echo(output.JsonText("\n".join(change.as_json(store) for change in some)))
-            else:
-                # For a long history, drawing the borders of a table would take most of the time.
-                is_long = is_found or len(some) == _ROWS_AT_ONCE
-                table = output.plain_table if is_long else output.table
-                output.echo(output.SafeText(table(history.HEADERS, [change.row() for change in some])))
-            is_found = True
-        if not is_found:
-            choice.check_stores(file, choice.newest(file), [store])
-            output.notice(f"no point of {source} has the key {key!r:.80} in store {store!r}")
-            sys.exit(_NOT_FOUND)
+    # The output may hang, as under a pager, and the follower must not wait for that.
+    with ExitStack() as stack:
+        with (
+            reader.opened(source) as file,
+            output.step("reading", "changes") as step,
+            pipes.spooling("the changes", stack) as spooled,
+        ):
+            for some, is_all in _batches(step.counting(history.changes(file, store, key))):
+                if as_json:
+                    text = "\n".join(change.as_json(store) for change in some)
+                else:
+                    # For a long history, drawing the borders of a table would take most of the time.
+                    table = output.table if is_all else output.plain_table
+                    text = table(history.HEADERS, [change.row() for change in some])
+                spooled.write(json.dumps(text).encode() + b"\n")
+            if not spooled.tell():
+                choice.check_stores(file, choice.newest(file), [store])
+            is_found = bool(spooled.tell())
+        for line in spooled:
+            output.echo((output.JsonText if as_json else output.SafeText)(json.loads(line)))
+    if not is_found:
+        output.notice(f"no point of {source} has the key {key!r:.80} in store {store!r}")
+        sys.exit(_NOT_FOUND)
+
+
+def _batches(changes: Iterator[Change]) -> Iterator[tuple[list[Change], bool]]:
+    """Yield the changes in batches of a bounded size, each with whether it is the only one."""
+    some: list[Change] = []
+    size = 0
+    is_first = True
+    for change in changes:
+        if len(some) == _ROWS_AT_ONCE or size >= _BYTES_AT_ONCE:
+            yield some, False
+            some = []
+            size = 0
+            is_first = False
+        some.append(change)
+        size += len(change.record.content) if change.record else 0
+    if some:
+        yield some, is_first

@@ -43,7 +43,7 @@ _UNDO = """
 cat > /tmp/admin.pem
 export KVNODE_CERT=/tmp/admin.pem KVNODE_KEY=/tmp/admin.pem
 kvnode restore "$1" --at "$2" --store money --prefix undo/ --dry-run --jsonl > /tmp/undo.jsonl
-kvnode restore "$1" --store money --only /tmp/undo.jsonl
+kvnode restore "$1" --store money --only /tmp/undo.jsonl --delete
 """
 _SCRAPE = """
 import ssl, sys, tempfile, urllib.request

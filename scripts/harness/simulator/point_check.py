@@ -14,6 +14,7 @@ import kvclient
 from kvnode.tools.bulk.backup.snapshot import NoSnapshot
 from kvnode.tools.bulk.continuous import writer
 from kvnode.tools.bulk.continuous.comparison import Comparison
+from kvnode.tools.bulk.continuous.draft import Draft
 from kvnode.tools.bulk.continuous.increments import Increments
 from kvnode.tools.bulk.continuous.point import Scope
 from kvnode.tools.bulk.continuous.whole_read import read_whole
@@ -66,7 +67,7 @@ class PointCheck(ExitStack):
         """Take one point, unless faults prevent that. Raises Violation if it differs from its snapshot."""
         with suppress(NoSnapshot), ExitStack() as drafts:
 
-            def begin(*, is_whole: bool) -> writer.Draft:
+            def begin(*, is_whole: bool) -> Draft:
                 drafts.close()
                 return drafts.enter_context(self.file.drafting(Scope("sim", {}), is_whole=is_whole))
 

@@ -145,6 +145,8 @@ class Summary(msgspec.Struct, omit_defaults=True):
     """Only in the file: the stores with `w = "majority"`, whose `settings` there omit `w` (R257)."""
     node_ids: list[int] = msgspec.field(default_factory=list)
     """The ids by which `former_backup` recognizes the cluster. Salvaged backups and those before 0.14 have none."""
+    only: list[str] = msgspec.field(default_factory=list)
+    """The stores to which `--store` has limited the backup. None at all means every store."""
 
     @property
     def keys(self) -> int:
@@ -169,6 +171,10 @@ class Summary(msgspec.Struct, omit_defaults=True):
     def describe(self) -> str:
         """Return the summary as one human-readable line."""
         keys = self.describe_keys() + (f" of cluster {self.cluster!r:.200}" if self.cluster else "")
+        if self.only:
+            keys += (
+                f", limited to store{'s' * (len(self.only) > 1)} {', '.join(f'{name!r:.200}' for name in self.only)}"
+            )
         if self.salvaged:
             return f"{keys}, salvaged at {self.until:%F %T} UTC; {SALVAGE_WARNING}"
         if self.snapshot_at is not None:
@@ -214,6 +220,7 @@ class Writer:
         settings: dict[str, dict[str, Any]] | None = None,
         cluster: str = "",
         node_ids: Iterable[int] = (),
+        only: Iterable[str] = (),
     ) -> Summary:
         """Write the summary line, flush the compressor and return the summary.
 
@@ -221,8 +228,9 @@ class Writer:
         """
         checksum = self._checksum.hexdigest()
         summary = Summary(
-            since, until, stores, checksum, salvaged, snapshot_at, settings or {}, cluster, node_ids=sorted(node_ids)
-        )
+            since, until, stores, checksum, salvaged, snapshot_at, settings or {}, cluster, node_ids=sorted(node_ids),
+            only=sorted(only),
+        )  # fmt: skip
         line = msgspec.json.encode({jsonl.END: _as_stored(summary)}) + b"\n"
         if len(line) > SUMMARY_BYTES_MAX:
             raise ConfigError(f"{len(stores):,} stores are too many for a backup; use `kvnode export --all`")

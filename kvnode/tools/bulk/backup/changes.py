@@ -41,7 +41,7 @@ class Layout(NamedTuple):
 
 
 async def list_changes(taken: ClusterSnapshot) -> set[bytes] | None:
-    """Return the row keys that any node lists as changed, or None if they are too many. Raises NoSnapshot."""
+    """Return the saved row keys that any node lists as changed, or None if they are too many. Raises NoSnapshot."""
     keys: set[bytes] = set()
     size = 0
     for name, count in taken.changes.items():
@@ -55,6 +55,7 @@ async def list_changes(taken: ClusterSnapshot) -> set[bytes] | None:
                 return None
     # The rows beyond the last partition are the cluster's own.
     keys.difference_update([key for key in keys if partition_of(key) >= taken.table.partitions])
+    keys.difference_update([key for key in keys if not taken.saves(split_key(key)[0])])
     return keys
 
 
@@ -66,7 +67,7 @@ async def read_keys(
     The primary keys of those intents are read too, and are added to `keys`.
     """
     pacer = pacing.Pacer(kv, pace)
-    merge = Merge(taken.time_ms, lambda store: taken.table.settings(store).replicas)
+    merge = taken.merge()
 
     async def read(batches: Iterator[tuple[Sequence[str], list[bytes]]]) -> AsyncIterator[None]:
         for replicas, batch in batches:

@@ -6,6 +6,8 @@ after a restore, which also makes a new cluster. So `nightly.jsonl.gz` is first 
 `nightly.kept-20301231T031700Z.jsonl.gz`.
 
 Like a client (R154), a backup recognizes its cluster by the random ids of the present and former nodes.
+
+A backup is also kept if `--store` has left some of its stores out of the new one.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import os
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
 from kvnode.tools.admin import output
 from kvnode.tools.bulk.backup import archive
@@ -23,6 +25,12 @@ from kvnode.tools.bulk.backup.archive import Summary
 from kvnode.util import destination
 
 _QUICK_BYTES_MAX = 1 << 20
+
+
+class _Contents(NamedTuple):
+    node_ids: frozenset[int]
+    stores: frozenset[str]
+    """The stores that have keys."""
 
 
 class FormerBackup:
@@ -34,7 +42,7 @@ class FormerBackup:
 
     def __init__(self, path: Path) -> None:
         self._path = destination.regular_file(path)
-        self._node_ids = None if self._path is None else _node_ids(self._path)
+        self._former = None if self._path is None else _contents(self._path)
 
     @classmethod
     async def read(cls, path: Path) -> FormerBackup:
@@ -44,9 +52,13 @@ class FormerBackup:
         return await asyncio.to_thread(cls, path) if is_large else cls(path)
 
     def keep_unless_superseded(self, new_file: IO[bytes], new: Summary) -> None:
-        """Rename the former backup, and say so, unless the complete backup in `new_file` is of the same cluster."""
+        """Rename the former backup, and say so, unless the complete backup in `new_file` supersedes it."""
         path = self._path
-        if path is None or self._node_ids is None or not self._node_ids.isdisjoint(new.node_ids) or not path.exists():
+        if path is None or self._former is None or not path.exists():
+            return
+        node_ids, stores = self._former
+        is_same_cluster = not node_ids.isdisjoint(new.node_ids)
+        if is_same_cluster and (not new.only or stores.issubset(new.only)):
             return
         # If the new backup does not fit on the disk, the former one must keep its name.
         new_file.flush()
@@ -54,23 +66,27 @@ class FormerBackup:
         kept = path.rename(_unused_name(path))
         if new.salvaged:
             what = "a backup, which may have keys that the salvage lacks"
-        elif self._node_ids and new.node_ids:
+        elif is_same_cluster:
+            what = "a backup with stores that the new one leaves out"
+        elif node_ids and new.node_ids:
             what = "the backup of another cluster"
         else:
             what = "a backup that is not known to be of the same cluster"
         output.notice(f"warning: {path} held {what}; it is kept as {kept}, which you can delete if you do not need it")
 
 
-def _node_ids(path: Path) -> frozenset[int] | None:
-    """Return the node ids in the backup `path`, or None if it is no backup. An unreadable backup has no ids."""
+def _contents(path: Path) -> _Contents | None:
+    """Return what the backup `path` has, or None if it is no backup. An unreadable backup has no ids."""
     try:
         with path.open("rb") as file:
             summary = archive.unverified_summary(file)
     except FileNotFoundError:
         return None
     except OSError, ValueError:
-        return frozenset()
-    return None if summary is None else frozenset(summary.node_ids)
+        return _Contents(frozenset(), frozenset())
+    if summary is None:
+        return None
+    return _Contents(frozenset(summary.node_ids), frozenset(name for name, each in summary.stores.items() if each.keys))
 
 
 def _unused_name(path: Path) -> Path:

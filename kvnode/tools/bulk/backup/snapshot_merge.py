@@ -30,13 +30,23 @@ Items = dict[str, list[Item]]
 class Merge:
     """Merges the replicas' rows of one snapshot into one value per key. Pass all pages to `add`, then call `finish`."""
 
-    def __init__(self, time_ms: int, copies: Callable[[str], int]) -> None:
+    def __init__(
+        self,
+        time_ms: int,
+        copies: Callable[[str], int],
+        saves: Callable[[str], bool] = lambda store: True,
+        check_primaries: Callable[[dict[bytes, bytes]], None] = lambda primaries: None,
+    ) -> None:
         """Prepare to merge the replicas' rows of one snapshot.
 
         Keys that have expired by `time_ms` are left out. The callback `copies` returns the replica count of a store.
+        A store for which `saves` is false contributes only its commit records. `check_primaries` gets the primary of
+        each locked key, and raises if too few of its replicas were read.
         """
         self._time_ms = time_ms
         self._copies = copies
+        self._saves = saves
+        self._check_primaries = check_primaries
         self._transactions = Transactions()
         self.locked: dict[bytes, tuple[Survivors, Intent]] = {}
         """Maps each storage key that is locked by a transaction to a tuple of its replicas' copies and its intent.
@@ -64,8 +74,11 @@ class Merge:
     def finish(self) -> Items:
         """Return the items that were held back because a transaction had locked their keys.
 
-        A transaction's writes are applied to them only if it committed.
+        A transaction's writes are applied to them only if it committed. Raises the errors of `check_primaries`.
         """
+        # An intent without a body only locks its key, which keeps its value whatever the outcome.
+        intents = {key: intent for key, (_, intent) in self.locked.items() if intent.body}
+        self._check_primaries({key: intent.txn_primary or key for key, intent in intents.items()})
         return self._items((key, self._transactions.resolve(*held)[0]) for key, held in self.locked.items())
 
     def _by_key(
@@ -104,14 +117,15 @@ class Merge:
         self._transactions.discover(key, survivors)
         if survivors.intent is None:
             return survivors.body()
-        self.locked[key] = survivors, survivors.intent
+        if self._saves(split_key(key)[0]):
+            self.locked[key] = survivors, survivors.intent
         return b""
 
     def _items(self, bodies: Iterable[tuple[bytes, bytes]]) -> Items:
         items: Items = defaultdict(list)
         for row_key, body in bodies:
             store, key = split_key(row_key)
-            item = item_from_body(key, body)
+            item = item_from_body(key, body) if self._saves(store) else None
             if item is not None and not 0 < item_expires_ms(item) <= self._time_ms and not is_queue_key(key):
                 items[store].append(item)
         return items

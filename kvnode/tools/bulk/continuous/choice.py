@@ -34,9 +34,8 @@ def select(file: Reader, at: At | None) -> Point:
             output.notice(f"warning: the newest point is {age} old, and lacks all writes since then")
         return point
     time_ms = (at.time - EPOCH) // MS
-    before = file.at_or_before(time_ms)
-    if before is not None and before.time_ms == time_ms:
-        return before
+    if (exact := file.exactly_at(time_ms)) is not None:
+        return exact
     found = file.standing_for(time_ms)
     if len(found) == 1:
         return found[0]
@@ -45,6 +44,7 @@ def select(file: Reader, at: At | None) -> Point:
             f"the cluster's clock has gone back, so --at {at.text} fits several points of {file.path}, which were taken"
             f" in this order: {' and '.join(each.describe() for each in found)}; pass the time of one to --at"
         )
+    before = file.at_or_before(time_ms)
     after = file.after(time_ms)
     if before is None:
         nearest = f"its first point is at {(after or newest(file)).describe()}"

@@ -19,7 +19,7 @@ from typing import NamedTuple, NoReturn
 
 import msgspec
 
-from kvclient import AccessDenied, ConfigError, Kv, NotConnected
+from kvclient import AccessDenied, ConfigError, Kv, KvError, NotConnected
 from kvclient.internal import Partitions, TlsError, UnknownHost
 from kvnode.tools.admin import output
 from kvnode.tools.admin.advice import warn_if_unknown_store
@@ -27,15 +27,19 @@ from kvnode.tools.bulk.backup import snapshot
 from kvnode.tools.bulk.backup.declare import current_settings
 from kvnode.tools.bulk.backup.snapshot import NoSnapshot
 from kvnode.tools.bulk.continuous.copies import CopyCounts
+from kvnode.tools.bulk.continuous.draft import Draft
 from kvnode.tools.bulk.continuous.identity import Identity
 from kvnode.tools.bulk.continuous.increments import Increments
+from kvnode.tools.bulk.continuous.lasting_warning import LastingWarning
+from kvnode.tools.bulk.continuous.layout import CannotWrite
 from kvnode.tools.bulk.continuous.point import Point, Scope
 from kvnode.tools.bulk.continuous.schedule import Cost, Schedule
-from kvnode.tools.bulk.continuous.writer import CannotWrite, Draft, Writer
+from kvnode.tools.bulk.continuous.upkeep import Upkeep
+from kvnode.tools.bulk.continuous.writer import Writer
 
 KEEP_S = 7 * 86_400.0
-REMINDER_S = 60.0
-"""How often the follower repeats a warning whose cause remains."""
+LAST_POINT_S = 3.0
+"""How long a follower that is being stopped tries to store a last point. SIGTERM leaves it five seconds."""
 _OPTIONS = "options"
 
 Connect = Callable[[Sequence[str]], AbstractAsyncContextManager[Kv]]
@@ -63,24 +67,6 @@ class Job(NamedTuple):
     """The name that the cluster must have, if it is known."""
 
 
-class _Warning:
-    """A lasting condition, which is logged when it begins and then once in `REMINDER_S`."""
-
-    def __init__(self) -> None:
-        self._logged_s = -inf
-
-    def say(self, text: str) -> None:
-        now_s = asyncio.get_running_loop().time()
-        if now_s - self._logged_s >= REMINDER_S:
-            self._logged_s = now_s
-            _log.warning("%s", text)
-
-    def end(self, text: str) -> None:
-        if self._logged_s > -inf:
-            self._logged_s = -inf
-            _log.info("%s", text)
-
-
 class Follower:
     """Keeps one continuous backup up to date."""
 
@@ -96,18 +82,38 @@ class Follower:
         self._identity = Identity(file, job.cluster)
         self._schedule = Schedule(job.every_s)
         self._copies = CopyCounts()
-        self._outage = _Warning()
-        self._slowness = _Warning()
-        self._erasure = _Warning()
+        self._upkeep = Upkeep(file, self._options.keep_s)
+        self._outage = LastingWarning()
+        self._slowness = LastingWarning()
+        self._has_last_point = False
+        self._obstacle = "it is not connected"
+        """Why a follower that is being stopped has no last point."""
         self._has_stored = False
 
     async def run(self, connect: Connect) -> NoReturn:
-        """Follow the cluster until cancelled. Raises AccessDenied, ConfigError (also OtherCluster) and `Damaged`."""
+        """Follow the cluster until cancelled, and then try a last point, unless cancelled again.
+
+        Raises AccessDenied, ConfigError (also OtherCluster) and `Damaged`.
+        """
         stores = ", ".join(map(repr, self._options.stores))
         _log.info(
             "following %s into %s: a point every %s, kept for %s", f"the stores {stores}" if stores else "all stores",
             self._file.path, output.duration(self._every_s), output.duration(self._options.keep_s),
         )  # fmt: skip
+        try:
+            await self._connect_and_follow(connect)
+        except asyncio.CancelledError:
+            newest = self._file.newest
+            if newest is not None and self._has_last_point:
+                _log.info("stored the last point at %s", newest.describe())
+            else:
+                lacks = f"the writes since {newest.describe()}" if newest else "any point"
+                _log.warning(
+                    "could not store a last point, so %s lacks %s (%s)", self._file.path, lacks, self._obstacle
+                )
+            raise
+
+    async def _connect_and_follow(self, connect: Connect) -> NoReturn:
         members: list[str] = []  # the user's addresses may all have left the ring
         has_connected = False
         while True:
@@ -115,7 +121,11 @@ class Follower:
                 async with connect(members) as kv:
                     has_connected = True
                     with closing(self._source):
-                        await self._follow(kv)
+                        try:
+                            await self._follow(kv)
+                        except asyncio.CancelledError:
+                            await self._store_last_point(kv)
+                            raise
                     members = list(map(str, Partitions(kv).table.addresses))
             except NotConnected as error:
                 _raise_if_denied(error)
@@ -144,24 +154,40 @@ class Follower:
             elif self._file.newest is not previous:
                 self._slowness.end(f"taking a point every {output.duration(self._every_s)} again")
             if is_own_cluster:
-                await self._prune(until_s=began_s + wait_s)
+                # A follower that is always late gets some time too, or it would fall behind with erasing.
+                await self._upkeep.run(until_s=max(began_s + wait_s, loop.time() + self._every_s / 2))
             await asyncio.sleep(began_s + wait_s - loop.time())
             if not any(link.is_usable for link in Partitions(kv).connections.values()):
                 return
+
+    async def _store_last_point(self, kv: Kv) -> None:
+        """Take a new snapshot, because one that was being read may precede the writes before the signal."""
+        previous = self._file.newest
+        self._obstacle = "it was interrupted again"
+        try:
+            # A task of its own does not inherit the pending cancellation.
+            await asyncio.wait_for(asyncio.create_task(self._store_point(kv)), LAST_POINT_S)
+        except TimeoutError:
+            self._obstacle = f"it took more than {output.duration(LAST_POINT_S)}"
+        except (NoSnapshot, KvError) as error:
+            self._obstacle = str(error)
+        finally:
+            self._has_last_point = self._file.newest is not previous
 
     async def _store_point(self, kv: Kv) -> None:
         loop = asyncio.get_running_loop()
         pauses_s: list[float] = []
         round_trip_s = _round_trip_s(kv)
         opened_s = inf
+        stores = self._options.stores or None
         with ExitStack() as drafts:
             try:
-                async with self._source.taken(kv, round_trip_s, pauses_s.append) as taken:
+                async with self._source.taken(kv, round_trip_s, pauses_s.append, stores) as taken:
                     opened_s = loop.time()
                     node_ids = self._identity.check(kv)
                     if not node_ids or taken.table.era != Partitions(kv).table.era:
                         raise NoSnapshot("the nodes have changed meanwhile", is_refused=False)
-                    scope = Scope(taken.table.cluster, current_settings(kv), self._options.stores or None)
+                    scope = Scope(taken.table.cluster, current_settings(kv), stores)
 
                     def begin(*, is_whole: bool) -> Draft:
                         drafts.close()
@@ -172,6 +198,8 @@ class Follower:
                 await self._note_cost(kv, sum(pauses_s), round_trip_s, opened_s)
                 raise
             read_s = await self._note_cost(kv, sum(pauses_s), round_trip_s, opened_s)
+            while draft.index_some():  # noqa: ASYNC110
+                await asyncio.sleep(0)  # the client must answer heartbeats
             previous = self._file.newest
             self._identity.record(node_ids)
             self._file.remember(_OPTIONS, self._options)
@@ -200,21 +228,6 @@ class Follower:
             self._has_stored = True
             for store in self._options.stores:
                 await warn_if_unknown_store(kv, store)
-
-    async def _prune(self, until_s: float) -> None:
-        """Erase what is no longer kept. Leave a large backlog, as after a shorter `--keep`, to later intervals."""
-        loop = asyncio.get_running_loop()
-        until_s = max(until_s, loop.time() + self._every_s / 2)  # or a follower that is always late would fall behind
-        try:
-            self._file.empty_log()  # on a full disk, this frees the space of a discarded draft
-            while self._file.prune(round(1000 * self._options.keep_s)):
-                await asyncio.sleep(0)
-                if loop.time() >= until_s:
-                    break
-            self._file.empty_log()
-            self._erasure.end("old points are being erased again")
-        except CannotWrite as error:
-            self._erasure.say(f"old points are not being erased: {error}")
 
     def _note_failure(self, error: Exception) -> None:
         newest = self._file.newest

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from typing import NamedTuple, Protocol
 
@@ -21,9 +21,10 @@ from kvnode.tools.bulk.backup.changes import Layout
 from kvnode.tools.bulk.backup.snapshot import ClusterSnapshot, Marks, NoSnapshot
 from kvnode.tools.bulk.backup.snapshot_merge import Items
 from kvnode.tools.bulk.continuous.comparison import Comparison
+from kvnode.tools.bulk.continuous.draft import Draft
 from kvnode.tools.bulk.continuous.point import Point
 from kvnode.tools.bulk.continuous.whole_read import read_whole
-from kvnode.tools.bulk.continuous.writer import Draft, Writer
+from kvnode.tools.bulk.continuous.writer import Writer
 
 AUDIT_S = 3600.0
 """The time from a whole read to the next audit, which compares a point with the whole read of its snapshot."""
@@ -73,14 +74,16 @@ class Increments:
 
     @asynccontextmanager
     async def taken(
-        self, kv: Kv, round_trip_s: float, on_pause: Callable[[float], None]
+        self, kv: Kv, round_trip_s: float, on_pause: Callable[[float], None], stores: Collection[str] | None = None
     ) -> AsyncIterator[ClusterSnapshot]:
-        """Take the next snapshot, as `snapshot.taken` does."""
+        """Take the next snapshot, as `snapshot.taken` does. `stores` must be the same in every call."""
         self._release()
         self._marks.since = self._base.mark if self._base else 0
         self._no_pause.clear()
         try:
-            async with snapshot.taken(kv, round_trip_s=round_trip_s, on_pause=on_pause, marks=self._marks) as taken:
+            async with snapshot.taken(
+                kv, round_trip_s=round_trip_s, on_pause=on_pause, marks=self._marks, stores=stores
+            ) as taken:
                 self._no_pause.set()
                 yield taken
         finally:

@@ -20,12 +20,18 @@ from typing import NamedTuple
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from kvclient import InvalidRequest, Item
+from kvclient import ConfigError, InvalidRequest, Item
 from kvclient.internal import item_content, item_expires_ms
 from kvclient.wire.values import Version
 from kvnode.util.continuous_mark import APPLICATION_ID
 
 FORMAT = 1
+PACKING_FORMAT = 2
+"""The format while some slots are in the table `packed_slots`, where release 0.13 would not find them."""
+PAGE_BYTES = 4096
+CACHE_BYTES = 32 << 20
+SETTINGS = f"PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = FULL;"
+"""These apply only before the first table is created, or with the next VACUUM."""
 SCHEMA = f"""
 PRAGMA application_id = {APPLICATION_ID};
 PRAGMA user_version = {FORMAT};
@@ -48,13 +54,14 @@ CREATE TABLE free_slots (size INTEGER NOT NULL, id INTEGER NOT NULL, PRIMARY KEY
 """
 NODE_IDS = "node_ids"
 """The name under which the table `remembered` has the ids of the cluster's nodes."""
+RECORD_BYTES_MAX = "record_bytes_max"
+"""The name under which it has `Space.record_bytes_max`."""
 HASHES = 1 << 63
 """Hashes and their sums are taken modulo this number, because SQLite's integers are signed."""
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MS = timedelta(milliseconds=1)
 _LENGTH_BYTES = 4
 _NAME_BYTES = 16
-_CACHE_KIB = 32 << 10
 _BUSY_S = 10.0
 
 Page = Mapping[str, Sequence[Item]]
@@ -67,8 +74,13 @@ class Damaged(InvalidRequest):
     def __init__(self, path: Path, cause: object) -> None:
         super().__init__(
             f"{path} is damaged, or was copied while the follower wrote it ({cause}); use another copy, or see whether"
-            f" `kvnode restore {path} --check` finds earlier points intact"
+            f" `kvnode restore {path} --check` finds other points intact"
         )
+        self.cause = str(cause)
+
+
+class CannotWrite(ConfigError):
+    """The disk is full or has failed. The file is unchanged, and a later attempt may succeed."""
 
 
 class Record(NamedTuple):
@@ -123,24 +135,38 @@ def hash_of(encoded: bytes) -> int:
     return xxh3_64_intdigest(encoded) % HASHES
 
 
-def connect(path: Path, options: str) -> sqlite3.Connection:
+def connect(path: Path, options: str, *, has_private_index: bool = False) -> sqlite3.Connection:
     """Open a continuous backup with the `options` of an SQLite URI. Raises InvalidRequest and sqlite3.Error.
 
-    The connection begins no transaction by itself. Any thread may use it, but only one at a time.
+    The connection begins no transaction by itself. Any thread may use it, but only one at a time. With
+    `has_private_index`, it keeps the index of the log in its own memory, and not in `FILE-shm`.
     """
     uri = f"{path.absolute().as_uri()}?{options}"
     db = sqlite3.connect(uri, uri=True, timeout=_BUSY_S, isolation_level=None, check_same_thread=False)
     try:
+        if has_private_index:
+            db.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)
+            db.execute("PRAGMA locking_mode = EXCLUSIVE")
         db.execute("PRAGMA trusted_schema = OFF")
         if db.execute("PRAGMA application_id").fetchone() != (APPLICATION_ID,):
             raise InvalidRequest(f"{path} is not a continuous backup; name the file of `kvnode backup --follow`")
-        if (found := db.execute("PRAGMA user_version").fetchone()[0]) != FORMAT:
-            raise InvalidRequest(f"{path} has format {found}, and this release reads format {FORMAT}; upgrade kvnode")
-        db.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
+        if (found := db.execute("PRAGMA user_version").fetchone()[0]) not in (FORMAT, PACKING_FORMAT):
+            raise InvalidRequest(f"{path} has format {found}, which this release cannot read; upgrade kvnode")
+        db.execute(f"PRAGMA cache_size = -{CACHE_BYTES >> 10}")
     except BaseException:
         db.close()
         raise
     return db
+
+
+def remember(db: sqlite3.Connection, name: str, value: object) -> None:
+    """Store a value in the table `remembered`."""
+    db.execute("REPLACE INTO remembered VALUES (?, ?)", (name, msgspec.json.encode(value)))
+
+
+def pragma(db: sqlite3.Connection, name: str) -> int:
+    """Return the value of a numeric pragma."""
+    return int(db.execute(f"PRAGMA {name}").fetchone()[0])
 
 
 def is_environmental(error: sqlite3.Error) -> bool:
@@ -162,3 +188,18 @@ def reading(path: Path) -> Iterator[None]:
         raise Damaged(path, error) from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise Damaged(path, error) from error
+
+
+@contextmanager
+def writing(path: Path) -> Iterator[None]:
+    """A context manager that turns the errors of writing `path` into `CannotWrite` or `Damaged`."""
+    with reading(path):
+        try:
+            yield
+        except OSError as error:
+            raise CannotWrite(f"cannot write {path}: {error.strerror or error}") from error
+        except sqlite3.Error as error:
+            if not is_environmental(error):
+                raise
+            remedy = "make room on its disk and in TMPDIR, or shorten --keep"
+            raise CannotWrite(f"cannot write {path}: {error}; {remedy}") from error

@@ -20,7 +20,7 @@ class Overview(NamedTuple):
 
     points: list[Point]
     damage: str
-    """What is wrong after the last of `points`, or "" if the whole file is intact."""
+    """What is wrong with the file, or "" if the whole file is intact."""
     counted: Point
     keys: dict[str, int]
     """The number of keys that each store has at the point `counted`."""
@@ -48,7 +48,9 @@ class Overview(NamedTuple):
         """Return the overview of the file `name` as human-readable lines."""
         first = self.points[0].describe()
         last = self.points[-1].describe()
-        verdict = f"is damaged ({self.damage}), and right up to {last}" if self.damage else "is valid"
+        verdict = "is valid"
+        if self.damage:
+            verdict = f"is damaged ({self.damage}), and the newest point that can be restored is at {last}. Intact"
         points = f"{output.counted(len(self.points), 'point')} of cluster {self.counted.scope.cluster!r:.200}"
         lines = [f"{name} {verdict}: {points}, from {first} to {last}"]
         found = [

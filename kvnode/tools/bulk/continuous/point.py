@@ -102,7 +102,9 @@ def insert(db: sqlite3.Connection, point: Point) -> None:
     db.execute("INSERT INTO points VALUES (?, ?, ?, ?, ?, ?, ?, ?)", (*point[:-1], scope_id, checksum))
 
 
-def select(db: sqlite3.Connection, path: Path, clause: str, *arguments: int) -> Iterator[Point]:
+def select(
+    db: sqlite3.Connection, path: Path, clause: str, *arguments: int, skips_damaged: bool = False
+) -> Iterator[Point]:
     """Yield the points that the SQL `clause` selects. Raises Damaged, and the errors that `layout.reading` handles."""
     scopes: dict[int, tuple[Scope, int]] = {}
     rows = db.execute(f"SELECT * FROM points {clause}", arguments)
@@ -112,9 +114,10 @@ def select(db: sqlite3.Connection, path: Path, clause: str, *arguments: int) -> 
             scopes[scope_id] = msgspec.json.decode(json or b"", type=Scope), hash_of(json)
         scope, scope_hash = scopes[scope_id]
         point = Point(number, time_ms, interval_ms, covered_ms, keys, digest, scope)
-        if checksum != _checksum(point, scope_hash):
+        if checksum == _checksum(point, scope_hash):
+            yield point
+        elif not skips_damaged:
             raise Damaged(path, f"point {number} fails its checksum")
-        yield point
 
 
 def _checksum(point: Point, scope_hash: int) -> int:

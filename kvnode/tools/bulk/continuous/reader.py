@@ -3,8 +3,10 @@
     with reader.opened(path) as file:
         summary = file.write_backup(file.newest(), output)
 
-A `Reader` is one SQLite read transaction, so it sees the points that the file had when it was opened. Close it soon:
-until then the follower's log grows, and erased values stay in it. Every method may raise InvalidRequest or `Damaged`.
+A `Reader` is one SQLite read transaction, so it sees the points that the file had when it was opened. Close it before
+you wait for a pipe: until then the follower's log grows, and erased values stay in it.
+
+Every method may raise InvalidRequest or `Damaged`.
 """
 
 from __future__ import annotations
@@ -12,8 +14,8 @@ from __future__ import annotations
 import os
 import sqlite3
 import sys
-from collections.abc import Collection, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Collection, Iterator
+from contextlib import closing, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import IO, NamedTuple
@@ -26,11 +28,13 @@ from kvnode.tools.admin import output
 from kvnode.tools.bulk.backup import archive
 from kvnode.tools.bulk.backup.archive import Summary, Tally
 from kvnode.tools.bulk.backup.snapshot_merge import Items
-from kvnode.tools.bulk.continuous import layout, point
+from kvnode.tools.bulk.continuous import layout, point, slots, space
 from kvnode.tools.bulk.continuous.layout import Damaged, Record
 from kvnode.tools.bulk.continuous.point import Point
 
 _PAGE_BYTES = 256 << 10
+_INDEX_BYTES = 1 << 20
+"""Enough free space for the index of a short log."""
 _VERSIONS_AT_ONCE = 200
 """How many values of a key share one query for their points. Each needs up to 4 of an old SQLite's 999 parameters."""
 
@@ -53,16 +57,27 @@ def opened(path: Path) -> Iterator[Reader]:
     real = path.resolve()
     if not os.access(real, os.R_OK):
         raise InvalidRequest(f"cannot read {path}: {'permission denied' if os.path.exists(real) else 'no such file'}")
-    # On a read-only volume, SQLite cannot create the index of the log. Without a log, no follower has the file open.
-    is_frozen = not os.access(real.parent, os.W_OK) and not os.path.exists(f"{real}-wal")
     with layout.reading(path):
-        db = layout.connect(path, "immutable=1" if is_frozen else "mode=rw")
+        db = _connect(path, real)
     with closing(db):
         with layout.reading(path):
             db.execute("PRAGMA query_only = ON")  # unlike mode=ro, this lets the last connection remove the log
             db.execute("BEGIN")
-            db.execute("SELECT 1 FROM points LIMIT 1").fetchall()  # the first read fixes what the transaction sees
+            layout.pragma(db, "user_version")  # the first read fixes what the transaction sees
         yield Reader(path, db)
+
+
+def _connect(path: Path, real: Path) -> sqlite3.Connection:
+    """Open the file with the writes in its log. On a read-only or full disk, create and change no file."""
+    is_writable = os.access(real, os.W_OK) and os.access(real.parent, os.W_OK)
+    if is_writable and space.free_bytes(real) >= _INDEX_BYTES + space.log_bytes(real):
+        return layout.connect(path, "mode=rw")
+    # A running follower has both a log and its index. If one starts later, the digests reveal a torn read.
+    if not os.path.exists(f"{real}-wal"):
+        return layout.connect(path, "immutable=1")
+    if os.path.exists(f"{real}-shm"):
+        return layout.connect(path, "mode=ro&readonly_shm=1")
+    return layout.connect(path, "mode=ro&vfs=unix-none", has_private_index=True)  # a read-only file takes no write lock
 
 
 class Reader:
@@ -76,6 +91,25 @@ class Reader:
         """Yield all points, oldest first. `point.gaps` finds the gaps between them."""
         with layout.reading(self.path):
             yield from point.select(self.db, self.path, "ORDER BY number")
+
+    def surviving_points(self) -> list[Point]:
+        """Return the points whose descriptions can be read, oldest first, also if some others are damaged."""
+        found: dict[int, Point] = {}
+        for order in ("ASC", "DESC"):  # a damaged page ends a scan, so approach it from both sides
+            with suppress(Damaged), layout.reading(self.path):
+                for each in point.select(self.db, self.path, f"ORDER BY number {order}", skips_damaged=True):
+                    found[each.number] = each
+                break
+        return [found[number] for number in sorted(found)]
+
+    def exactly_at(self, time_ms: int) -> Point | None:
+        """Return the point with this instant, or None. The call finds it even if other points are damaged."""
+        try:
+            return self._one("WHERE time_ms = ? ORDER BY number DESC", time_ms)
+        except Damaged:
+            if found := [each for each in self.surviving_points() if each.time_ms == time_ms]:
+                return found[-1]
+            raise
 
     def oldest(self) -> Point | None:
         """Return the first point that is still kept, or None if the follower has not committed any."""
@@ -114,20 +148,30 @@ class Reader:
 
         Their order stays the same while later points are added, because a restore resumes by the number of a line.
         """
-        # Without the +, SQLite would read the whole history in the order of its index, instead of sorting the changes.
-        query = """
-            SELECT name, hash, record FROM live JOIN slots ON id = slot WHERE first <= :point UNION ALL
-            SELECT +name, hash, record FROM past JOIN slots ON id = slot WHERE ended > :point AND first <= :point
-            ORDER BY 1
-        """
+        query = "SELECT name, hash, slot FROM live WHERE first <= :point"
+        # A damaged end of `past` must not cost the newest point, which has no row there. The digest has the last word.
+        with suppress(Damaged), layout.reading(self.path):
+            if self.db.execute("SELECT 1 FROM past WHERE ended > ? LIMIT 1", (at.number,)).fetchall():
+                # Without the +, SQLite would read the whole history in its index's order, and not sort the changes.
+                query += " UNION ALL SELECT +name, hash, slot FROM past WHERE ended > :point AND first <= :point"
         keys = digest = 0
         with layout.reading(self.path):
-            for _, expected, slot in self.db.execute(query, {"point": at.number}):
+            fetch = self.slot_reader()
+            for _, expected, slot in self.db.execute(f"{query} ORDER BY 1", {"point": at.number}):
                 keys += 1
-                yield self._checked(slot, expected)
+                yield self._checked(fetch(slot), expected)
                 digest += expected
         if (keys, digest % layout.HASHES) != (at.keys, at.digest):
             raise Damaged(self.path, f"the keys of the point at {at.describe()} do not match its digest")
+
+    def slot_reader(self) -> Callable[[object], object]:
+        """Return a function from a slot's id to its content, or None. Both raise what `layout.reading` handles.
+
+        A join would put the values into SQLite's sorter, and would end at the first damaged one.
+        """
+        query = f"SELECT {slots.lookup(self.db, slot='?1')}"
+        execute = self.db.cursor().execute
+        return lambda slot: execute(query, (slot,)).fetchone()[0]
 
     def pages(self, at: Point, stores: Collection[str] | None = None) -> Iterator[Items]:
         """Yield the items of a point, of all stores or only of `stores`. See `records` for order and damage."""
@@ -167,10 +211,11 @@ class Reader:
         settings = {name: table for name, table in scope.settings.items() if name in (*included, DEFAULT_STORE)}
         tallies = dict(sorted(tallies.items()))
         instant = at.instant
-        ids = self._node_ids()
+        only = (scope.stores or ()) if stores is None else stores
         return writer.end(
-            instant, instant, tallies, snapshot_at=instant, settings=settings, cluster=scope.cluster, node_ids=ids
-        )
+            instant, instant, tallies, snapshot_at=instant, settings=settings, cluster=scope.cluster,
+            node_ids=self._node_ids(), only=only,
+        )  # fmt: skip
 
     def _node_ids(self) -> list[int]:
         """Return the ids by which the follower recognizes its cluster. Damaged ids must not prevent a restore."""
@@ -188,17 +233,18 @@ class Reader:
         if oldest is None or newest is None:
             return
         query = """
-            SELECT first, ended, hash, record FROM past INDEXED BY past_by_name LEFT JOIN slots ON id = slot
+            SELECT first, ended, hash, slot FROM past INDEXED BY past_by_name
             WHERE name = :name AND ended > :oldest UNION ALL
-            SELECT first, :end, hash, record FROM live LEFT JOIN slots ON id = slot WHERE name = :name ORDER BY 2
+            SELECT first, :end, hash, slot FROM live WHERE name = :name ORDER BY 2
         """
         arguments = {"name": layout.name_of(store, key), "oldest": oldest.number, "end": newest.number + 1}
         with layout.reading(self.path):
+            fetch = self.slot_reader()
             found = self.db.execute(query, arguments)
             while rows := found.fetchmany(_VERSIONS_AT_ONCE):
                 numbered = self._around([row[:2] for row in rows]).get
                 for first, ended, expected, slot in rows:
-                    record = layout.decode(self._checked(slot, expected))
+                    record = layout.decode(self._checked(fetch(slot), expected))
                     since = numbered(first) if first > oldest.number else oldest
                     if since is None or (last := numbered(ended - 1)) is None:
                         raise Damaged(self.path, "a value belongs to a point that is missing")
@@ -217,13 +263,22 @@ class Reader:
     def last_value(self, store: str, key: str) -> Item | None:
         """Return the newest undamaged value that the file has for a key, even if the key was deleted since."""
         query = """
-            SELECT first, hash, record FROM past INDEXED BY past_by_name JOIN slots ON id = slot WHERE name = :name
-            UNION ALL SELECT first, hash, record FROM live JOIN slots ON id = slot WHERE name = :name ORDER BY 1 DESC
+            SELECT first, hash, slot FROM past INDEXED BY past_by_name WHERE name = :name
+            UNION ALL SELECT first, hash, slot FROM live WHERE name = :name ORDER BY 1 DESC
         """
+        arguments = {"name": layout.name_of(store, key)}
+        rows = []
+        # If the history of a key is damaged, its live value is still the newest.
+        with suppress(Damaged), layout.reading(self.path):
+            rows = self.db.execute(query, arguments).fetchall()
         with layout.reading(self.path):
-            for _, expected, slot in self.db.execute(query, {"name": layout.name_of(store, key)}):
-                if layout.hash_of(encoded := layout.unpadded(slot)) == expected:
-                    return layout.decode(encoded).item()
+            rows = (
+                rows or self.db.execute("SELECT first, hash, slot FROM live WHERE name = :name", arguments).fetchall()
+            )
+            fetch = self.slot_reader()
+        for _, expected, slot in rows:
+            with suppress(Damaged), layout.reading(self.path):
+                return layout.decode(self._checked(fetch(slot), expected)).item()
         return None
 
     def _checked(self, slot: object, expected: int) -> bytes:

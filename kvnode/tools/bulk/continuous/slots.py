@@ -1,8 +1,12 @@
 """Store records so that an erased one leaves no copy in the file, as a slab allocator would.
 
 When rows are deleted, SQLite moves their neighbours between pages, and even `secure_delete` leaves the old copies of
-those in place. So a slot is never deleted or resized. It is appended, overwritten with zeros, and reused for a record
-of about the same size. Under a steady load, the freed slots suffice and the file stops growing.
+those in place. So a slot is not deleted or resized. It is appended, overwritten with zeros, and reused for a record of
+about the same size. Under a steady load, the freed slots suffice and the file stops growing.
+
+If values grow, or `--keep` shrinks, free slots pile up. *Packing* then moves the used ones, with their ids, to a new
+table, as a copying garbage collector would. It works in small steps, each of which frees as much as it takes. The old
+table is dropped at the end, and the stray copies go with it.
 """
 
 from __future__ import annotations
@@ -11,9 +15,29 @@ import sqlite3
 from collections import defaultdict
 from collections.abc import Sequence
 
+from kvnode.tools.bulk.continuous import layout
+
+_MOVED_MAX = 20_000
+_ROW_BYTES = 16
+"""About what a row takes in a page besides its record."""
 _STEP_BYTES_MIN = 16
 _SIZE_BITS = 4
 """The significant bits of a slot's size. Padding thus adds at most an eighth to a large record."""
+
+
+def is_packing(db: sqlite3.Connection) -> bool:
+    """Return whether the slots are divided between two tables."""
+    return layout.pragma(db, "user_version") == layout.PACKING_FORMAT
+
+
+def lookup(db: sqlite3.Connection, column: str = "record", slot: str = "slot") -> str:
+    """Return an SQL expression for `column` of the slot whose id is the expression `slot`. It is NULL without one."""
+    queries = [f"(SELECT {column} FROM {table} WHERE id = {slot})" for table in _tables(db)]
+    return f"coalesce({', '.join(queries)}, NULL)"
+
+
+def _tables(db: sqlite3.Connection) -> list[str]:
+    return ["slots", "packed_slots"] if is_packing(db) else ["slots"]
 
 
 def store(db: sqlite3.Connection, records: Sequence[bytes]) -> list[int]:
@@ -23,8 +47,9 @@ def store(db: sqlite3.Connection, records: Sequence[bytes]) -> list[int]:
         by_size[_size_for(len(record))].append(at)
     ids = [0] * len(records)
     (last_id,) = db.execute("SELECT coalesce(max(id), 0) FROM slots").fetchone()
+    may_reuse = not is_packing(db)
     for size, places in by_size.items():
-        free = _take_free(db, size, len(places))
+        free = _take_free(db, size, len(places)) if may_reuse else []
         new = range(last_id + 1, last_id + 1 + len(places) - len(free))
         last_id += len(new)
         rows = []
@@ -41,8 +66,40 @@ def store(db: sqlite3.Connection, records: Sequence[bytes]) -> list[int]:
 def erase(db: sqlite3.Connection, ids: Sequence[int]) -> None:
     """Overwrite these slots with zeros, and offer them for reuse."""
     rows = [(slot,) for slot in sorted(ids)]
-    db.executemany("UPDATE slots SET record = zeroblob(length(record)) WHERE id = ?", rows)
-    db.executemany("INSERT INTO free_slots SELECT length(record), id FROM slots WHERE id = ?", rows)
+    for table in _tables(db):
+        db.executemany(f"UPDATE {table} SET record = zeroblob(length(record)) WHERE id = ?", rows)
+        db.executemany(f"INSERT INTO free_slots SELECT length(record), id FROM {table} WHERE id = ?", rows)
+
+
+def free_bytes(db: sqlite3.Connection) -> int:
+    """Return the space that the free slots take. The call reads their whole list."""
+    return int(db.execute("SELECT total(size + ?) FROM free_slots", (_ROW_BYTES,)).fetchone()[0])
+
+
+def pack(db: sqlite3.Connection, bytes_max: int) -> None:
+    """Begin or continue packing, with slots of up to `bytes_max` together, or a larger one. See `is_packing`."""
+    if not is_packing(db):
+        db.execute("CREATE TABLE packed_slots (id INTEGER PRIMARY KEY, record BLOB NOT NULL)")
+        db.execute(f"PRAGMA user_version = {layout.PACKING_FORMAT}")
+    last_id = 0
+    for slot, size in db.execute("SELECT id, length(record) FROM slots ORDER BY id LIMIT ?", (_MOVED_MAX,)).fetchall():
+        bytes_max -= size + _ROW_BYTES
+        if last_id and bytes_max < 0:
+            break
+        last_id = slot
+    used = []
+    for slot, record in db.execute("SELECT id, record FROM slots WHERE id <= ? ORDER BY id", (last_id,)).fetchall():
+        is_zero = record == bytes(len(record))
+        if not (
+            is_zero and db.execute("DELETE FROM free_slots WHERE (size, id) = (?, ?)", (len(record), slot)).rowcount
+        ):
+            used.append((slot, record))
+    db.execute("DELETE FROM slots WHERE id <= ?", (last_id,))  # first, so that the new table takes the freed pages
+    db.executemany("INSERT INTO packed_slots VALUES (?, ?)", used)
+    if not db.execute("SELECT 1 FROM slots LIMIT 1").fetchall():
+        db.execute("DROP TABLE slots")
+        db.execute("ALTER TABLE packed_slots RENAME TO slots")
+        db.execute(f"PRAGMA user_version = {layout.FORMAT}")
 
 
 def _take_free(db: sqlite3.Connection, size: int, count: int) -> list[int]:

@@ -9,7 +9,7 @@ from kvclient import Kv
 from kvnode.core.model.row_key import partition_prefix
 from kvnode.tools.bulk.backup import pacing
 from kvnode.tools.bulk.backup.snapshot import ClusterSnapshot
-from kvnode.tools.bulk.backup.snapshot_merge import Items, Merge
+from kvnode.tools.bulk.backup.snapshot_merge import Items
 
 
 async def read_whole(
@@ -26,7 +26,7 @@ async def read_whole(
     Stores that are not followed are read too, because a transaction may have its commit record in any store.
     """
     pacer = pacing.Pacer(kv, pace)
-    merge = Merge(taken.time_ms, lambda store: taken.table.settings(store).replicas)
+    merge = taken.merge()
     partitions = iter(range(taken.table.partitions))
 
     async def read_page(partition: int, start: bytes) -> bytes | None:

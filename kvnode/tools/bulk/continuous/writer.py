@@ -13,51 +13,45 @@ from __future__ import annotations
 import fcntl
 import os
 import sqlite3
-from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from math import inf
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 
 from kvclient import ConfigError
-from kvclient.internal import item_expires_ms
 from kvnode.tools.admin import output
-from kvnode.tools.bulk.continuous import layout, point, slots
-from kvnode.tools.bulk.continuous.layout import Damaged, Page
-from kvnode.tools.bulk.continuous.point import Point, Scope
+from kvnode.tools.bulk.continuous import erasure, layout, slots
+from kvnode.tools.bulk.continuous.draft import TEMPORARY_TABLES, Draft
+from kvnode.tools.bulk.continuous.layout import Damaged
+from kvnode.tools.bulk.continuous.point import Scope
 from kvnode.tools.bulk.continuous.reader import Reader
+from kvnode.tools.bulk.continuous.space import Space
 from kvnode.util import destination, files
 from kvnode.util.continuous_mark import is_continuous_backup, lock_path
 
-ERASED_MAX = 20_000
-"""The most records that one call of `Writer.prune` erases, so that a shorter `--keep` does not hold up the points."""
 _MODE = 0o600
-_NAMES_MAX = 500
-"""The most keys that one statement looks up."""
 _BUSY_MS = 200
 """How long the follower waits for readers before it leaves the log for the next point to empty."""
-_EXPIRING = """
-    CREATE TEMP TABLE expiring (slot INTEGER PRIMARY KEY, name BLOB NOT NULL, expires_ms INTEGER NOT NULL);
-    CREATE INDEX expiring_by_time ON expiring (expires_ms);
-"""
-"""The live records that expire. The first whole draft completes this table, and every later draft keeps it so."""
+_LOG_BYTES_MAX = 64 << 20
+"""The most that one step of erasing adds to the log, unless a single value is larger."""
+_MOVED_BYTES_MAX = 4 << 20
+_WASTE_BYTES_MIN = 256 << 10
+"""Less unused space than this is not worth shrinking the file."""
+_WASTE_SHARE = 1 / 2
+_TIGHT_WASTE_SHARE = 1 / 16
+"""The share of the file from which unused space is freed if the disk is low."""
 
 T = TypeVar("T")
-_Row = tuple[bytes, int, int, int]
-"""A row of the table `live`: name, first, hash and slot."""
-
-
-class CannotWrite(ConfigError):
-    """The disk is full or has failed. The file is unchanged, and a later attempt may succeed."""
 
 
 @contextmanager
 def opened(path: Path) -> Iterator[Writer]:
     """A context manager that opens or creates a continuous backup, for this process alone. Raises ConfigError."""
     with ExitStack() as stack:
-        with _writing(path):
+        with layout.writing(path):
             real = destination.regular_file(path)
             if real is None:
                 raise ConfigError(f"--follow needs a regular file, and {path} is none; name a file such as shop.db")
@@ -70,9 +64,12 @@ def opened(path: Path) -> Iterator[Writer]:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 raise ConfigError(f"another follower is writing {path}; stop it, or choose another file") from error
+            reserve = Path(f"{real}-reserve")
+            space = Space(real, stack.enter_context(files.open_own(reserve)))
+            space.release_if_tight()  # SQLite needs room for the index of its log
             if not real.exists():
                 _create(real)
-            for each in (real, lock_path(real), *_logs(real)):  # a copy may have been given other permissions
+            for each in (real, lock_path(real), reserve, *_logs(real)):  # a copy may have been given other permissions
                 with suppress(FileNotFoundError):
                     if each.stat().st_mode & 0o777 != _MODE:
                         each.chmod(_MODE)
@@ -81,9 +78,9 @@ def opened(path: Path) -> Iterator[Writer]:
                 db.execute(f"PRAGMA {setting}")
             # Otherwise the first page of `slots` keeps its records when the table outgrows it. The default varies.
             db.execute("PRAGMA secure_delete = ON")
-            db.execute("CREATE TEMP TABLE seen (slot INTEGER PRIMARY KEY)")
-            db.executescript(_EXPIRING)
-            writer = Writer(path, db)
+            db.executescript(TEMPORARY_TABLES)
+            writer = Writer(path, db, space)
+            space.record_bytes_max = writer.recall(layout.RECORD_BYTES_MAX, int) or 0
         yield writer
 
 
@@ -98,57 +95,50 @@ def _create(path: Path) -> None:
         stale.unlink(missing_ok=True)
     draft.touch(_MODE, exist_ok=False)
     with closing(sqlite3.connect(draft)) as db:
-        db.executescript(f"PRAGMA journal_mode = OFF; BEGIN; {layout.SCHEMA} COMMIT; PRAGMA journal_mode = WAL;")
+        db.executescript(f"PRAGMA journal_mode = OFF; {layout.SETTINGS}")
+        db.executescript(f"BEGIN; {layout.SCHEMA} COMMIT; PRAGMA journal_mode = WAL;")
     draft.rename(path)
     files.sync_folder(path.parent)
-
-
-@contextmanager
-def _writing(path: Path) -> Iterator[None]:
-    with layout.reading(path):
-        try:
-            yield
-        except OSError as error:
-            raise CannotWrite(f"cannot write {path}: {error.strerror or error}") from error
-        except sqlite3.Error as error:
-            if not layout.is_environmental(error):
-                raise
-            raise CannotWrite(f"cannot write {path}: {error}; make room on its disk and in TMPDIR") from error
 
 
 class Writer:
     """The one process that changes a continuous backup."""
 
-    def __init__(self, path: Path, db: sqlite3.Connection) -> None:
+    def __init__(self, path: Path, db: sqlite3.Connection, space: Space) -> None:
         self.path = path
+        self.space = space
         self.reader = Reader(path, db)
         """Reads through the writer's own connection. During a draft, only the keys of earlier points are right."""
         self.newest = self.reader.newest()
         self._db = db
         self._inode = path.stat()
+        self._waste_bytes = inf
+        """At least the size of the free slots. It saves reading their list after each point."""
+        self._may_rebuild = True
 
     def check(self) -> None:
         """Raise `Damaged` unless the newest point is whole. New points would otherwise inherit its damaged values."""
         query = """
             SELECT 1 FROM live WHERE first > :point UNION ALL SELECT 1 FROM past WHERE ended > :point LIMIT 1
         """
-        with _writing(self.path):
+        with layout.writing(self.path):
             if self._db.execute(query, {"point": self.newest.number if self.newest else 0}).fetchall():
                 raise Damaged(self.path, "some values belong to a point that is missing")
         if self.newest is not None:
             with output.step("verifying the newest point", total=self.newest.keys) as step:
-                deque(step.counting(self.reader.records(self.newest)), maxlen=0)
+                size = max(map(len, step.counting(self.reader.records(self.newest))), default=0)
+            self.space.record_bytes_max = max(self.space.record_bytes_max, size)  # release 0.13 has not recorded it
 
     def recall(self, name: str, kind: type[T]) -> T | None:
         """Return what `remember` has stored under `name`, or None."""
-        with _writing(self.path):
+        with layout.writing(self.path):
             row = self._db.execute("SELECT CAST(json AS BLOB) FROM remembered WHERE name = ?", (name,)).fetchone()
             return None if row is None else msgspec.json.decode(row[0], type=kind)
 
     def remember(self, name: str, value: object) -> None:
         """Store a value for later runs of the follower. Within a draft, it is committed with the point."""
-        with _writing(self.path):
-            self._db.execute("REPLACE INTO remembered VALUES (?, ?)", (name, msgspec.json.encode(value)))
+        with layout.writing(self.path):
+            layout.remember(self._db, name, value)
 
     @contextmanager
     def drafting(self, scope: Scope, *, is_whole: bool) -> Iterator[Draft]:
@@ -159,47 +149,87 @@ class Writer:
         """
         assert is_whole or (self.newest is not None and self.newest.scope.stores == scope.stores)
         with self._transaction():
-            with _writing(self.path):
+            with layout.writing(self.path):
                 self._db.execute("DELETE FROM seen")
-            draft = Draft(self.path, self._db, self.newest, scope, is_whole=is_whole)
+            draft = Draft(self.path, self._db, self.space, self.newest, scope, is_whole=is_whole)
             try:
                 yield draft
             finally:
                 self.newest = draft.committed or self.newest
 
     def prune(self, keep_ms: int) -> bool:
-        """Remove the points that are not needed to cover `keep_ms`, and erase the values that only they had.
+        """Remove some points that are not needed to cover `keep_ms`, and erase the values that only they had.
 
-        Return whether values remain to be erased by another call. Call `empty_log` afterwards.
+        Return whether work remains for another call. Each call fits into the free space, if `empty_log` precedes it.
         """
         if self.newest is None:
             return False
-        db = self._db
-        with self._transaction(), _writing(self.path):
-            query = "SELECT number FROM points WHERE covered_ms > ? ORDER BY number LIMIT 1"
-            (within,) = db.execute(query, (self.newest.covered_ms - keep_ms,)).fetchone()
-            oldest = within - 1  # it stands for the start of the time that is kept
-            db.execute("DELETE FROM points WHERE number < ?", (oldest,))
-            db.execute("DELETE FROM scopes WHERE id < (SELECT scope FROM points ORDER BY number LIMIT 1)")
-            query = "SELECT ended, name, slot FROM past WHERE ended <= ? LIMIT ?"
-            rows = db.execute(query, (oldest, ERASED_MAX)).fetchall()
-            db.executemany("DELETE FROM past WHERE ended = ? AND name = ?", [row[:2] for row in rows])
-            slots.erase(db, [slot for _, _, slot in rows])
-            db.execute("COMMIT")
-        return len(rows) == ERASED_MAX
+        with self._step() as log_bytes:
+            has_points = erasure.remove_points(self._db, self.newest.covered_ms - keep_ms, log_bytes // 4)
+            erased_bytes, has_values = erasure.erase_values(self._db, log_bytes)
+        self._waste_bytes += 2 * erased_bytes  # a small record takes up to twice its size
+        return has_points or has_values
 
-    def empty_log(self) -> None:
-        """Move SQLite's log into the file and truncate it, unless a reader still needs it.
+    def shrink(self) -> bool:
+        """Give some space back to the disk, if much of the file is unused. Otherwise like `prune`."""
+        with layout.writing(self.path):
+            must_pack = slots.is_packing(self._db) or self._has_many_free_slots()
+        if not must_pack:
+            self._rebuild_if_old()
+            return False
+        with self._step() as log_bytes:
+            slots.pack(self._db, min(_MOVED_BYTES_MAX, log_bytes // 2))
+        return True
+
+    def empty_log(self) -> bool:
+        """Move SQLite's log into the file and truncate it. Return False if a reader still needs it.
 
         The file alone then has every point, and the log has no erased value.
         """
-        with _writing(self.path):
-            self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        with layout.writing(self.path):
+            try:
+                return self._checkpoint()
+            except sqlite3.OperationalError:  # another program may have taken the room for the file to grow
+                self.space.release_if_tight()
+                return self._checkpoint()
+
+    def _checkpoint(self) -> bool:
+        ((is_busy, _, _),) = self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        return not is_busy
+
+    def _has_many_free_slots(self) -> bool:
+        share = _TIGHT_WASTE_SHARE if self.space.is_low else _WASTE_SHARE
+        limit_bytes = max(_WASTE_BYTES_MIN, share * self._occupied_bytes())
+        if self._waste_bytes > limit_bytes:
+            self._waste_bytes = slots.free_bytes(self._db)
+        return self._waste_bytes > limit_bytes
+
+    def _occupied_bytes(self) -> int:
+        return layout.PAGE_BYTES * (layout.pragma(self._db, "page_count") - layout.pragma(self._db, "freelist_count"))
+
+    def _rebuild_if_old(self) -> None:
+        """Rewrite a file of release 0.13 once it is mostly empty. It reuses free pages, but cannot give them back."""
+        with layout.writing(self.path):
+            if not self._may_rebuild or layout.pragma(self._db, "auto_vacuum"):
+                return
+            occupied_bytes = self._occupied_bytes()
+            is_mostly_empty = self.space.used_bytes > 2 * occupied_bytes + _WASTE_BYTES_MIN
+            if is_mostly_empty and self.space.free_bytes > 1.1 * occupied_bytes:  # the new pages go through the log
+                self._may_rebuild = False  # TMPDIR may lack room, and each attempt delays a point
+                self._db.executescript(f"{layout.SETTINGS} VACUUM")
+
+    @contextmanager
+    def _step(self) -> Iterator[int]:
+        """A context manager for a transaction that frees space. It yields how much that may add to the log."""
+        with self._transaction(), layout.writing(self.path):
+            self.space.release_if_tight()
+            yield min(_LOG_BYTES_MAX, self.space.free_bytes // 2)
+            self._db.execute("COMMIT")
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         try:
-            with _writing(self.path):
+            with layout.writing(self.path):
                 if not (self.path.exists() and os.path.samestat(self.path.stat(), self._inode)):
                     raise ConfigError(f"{self.path} was moved or removed while the follower ran; start it again")
                 self._db.execute("BEGIN IMMEDIATE")
@@ -208,117 +238,5 @@ class Writer:
                 raise ConfigError(f"another process has changed {self.path}; run only one follower for each file")
             yield
         finally:
-            with _writing(self.path):
+            with layout.writing(self.path):
                 self._db.rollback()
-
-
-class Draft:
-    """A point that is being written. Give it each key at most once. After an error, it can only be discarded."""
-
-    def __init__(
-        self, path: Path, db: sqlite3.Connection, previous: Point | None, scope: Scope, *, is_whole: bool
-    ) -> None:
-        self.is_whole = is_whole
-        self.committed: Point | None = None
-        self.changed = 0
-        """The number of keys that have been created, changed or deleted since the previous point."""
-        self._path = path
-        self._db = db
-        self._previous = previous
-        self._scope = scope
-        self._number = previous.number + 1 if previous else 1
-        self._keys = previous.keys if previous else 0
-        self._digest = previous.digest if previous else 0
-        self._given = 0
-
-    def put(self, page: Page) -> None:
-        """Give these keys their values. Unchanged keys, and stores that the point does not follow, are ignored."""
-        page = {store: items for store, items in page.items() if self._scope.follows(store)}
-        records = layout.encode_page(page)
-        hashes = {name: layout.hash_of(record) for name, record in records.items()}
-        with self._changing():
-            stored = self._live(list(records))
-            unchanged = {name: slot for name, _, found, slot in stored if found == hashes[name]}
-            self._end([row for row in stored if row[0] not in unchanged])
-            names = [name for name in records if name not in unchanged]
-            ids = slots.store(self._db, [records[name] for name in names])
-            rows = [(name, self._number, hashes[name], slot) for name, slot in zip(names, ids, strict=True)]
-            self._db.executemany("INSERT INTO live VALUES (?, ?, ?, ?)", rows)
-            if self.is_whole and self._previous is not None:
-                self._db.executemany("INSERT INTO seen VALUES (?)", [(slot,) for slot in unchanged.values()])
-            self._note_expiry(page, unchanged | dict(zip(names, ids, strict=True)))
-        self._given += len(records)
-        self._keys += len(names)
-        self._digest += sum(hashes[name] for name in names)
-        self.changed += len(names)
-
-    def delete(self, keys: Iterable[tuple[str, str]]) -> None:
-        """Record that these pairs of a store and a key are absent. Those that were absent already are ignored."""
-        with self._changing():
-            rows = self._live(list({layout.name_of(store, key) for store, key in keys}))
-            self._end(rows)
-        self.changed += len(rows)
-
-    def expire(self, time_ms: int) -> None:
-        """Remove the keys that have expired by `time_ms`. This writer must have committed a whole draft before."""
-        query = "SELECT live.* FROM expiring CROSS JOIN live USING (name) WHERE expires_ms <= ? LIMIT ?"
-        with self._changing():
-            while rows := self._db.execute(query, (time_ms, _NAMES_MAX)).fetchall():
-                self._end(rows)
-                self.changed += len(rows)
-
-    def commit(self, time_ms: int, interval_ms: int) -> Point:
-        """Make the point durable, and return it. `Point` describes the arguments."""
-        with self._changing():
-            if self.is_whole and self._keys != self._given:
-                self._delete_unseen()
-            if self.is_whole and self._keys != self._given:
-                raise Damaged(self._path, "its newest point has the wrong number of keys")
-            covered_ms = point.covered_after(self._previous, time_ms, interval_ms)
-            digest = self._digest % layout.HASHES
-            new = Point(self._number, time_ms, interval_ms, covered_ms, self._keys, digest, self._scope)
-            point.insert(self._db, new)
-            self._db.execute("COMMIT")
-        self.committed = new
-        return new
-
-    @contextmanager
-    def _changing(self) -> Iterator[None]:
-        # SQLite rolls back by itself on a full or failing disk, and would then commit each further statement alone.
-        # The tasks that read the other pages may still call before they are cancelled.
-        if not self._db.in_transaction:
-            raise CannotWrite(f"cannot write {self._path}: the point was rolled back; check its disk and TMPDIR")
-        with _writing(self._path):
-            yield
-
-    def _note_expiry(self, page: Page, slot_ids: dict[bytes, int]) -> None:
-        rows = []
-        for store, items in page.items():
-            for item in items:
-                if expires_ms := item_expires_ms(item):
-                    name = layout.name_of(store, item.key)
-                    rows.append((slot_ids[name], name, expires_ms))
-        self._db.executemany("INSERT OR IGNORE INTO expiring VALUES (?, ?, ?)", rows)
-
-    def _delete_unseen(self) -> None:
-        query = "SELECT * FROM live WHERE name > ? AND first < ? AND slot NOT IN seen ORDER BY name LIMIT ?"
-        start = b""
-        while rows := self._db.execute(query, (start, self._number, _NAMES_MAX)).fetchall():
-            self._end(rows)
-            self.changed += len(rows)
-            start = rows[-1][0]
-
-    def _live(self, names: list[bytes]) -> list[_Row]:
-        rows: list[_Row] = []
-        for at in range(0, len(names), _NAMES_MAX):
-            some = names[at : at + _NAMES_MAX]
-            some += some[:1] * (-len(some) % 20)  # few lengths, because each needs a prepared statement
-            rows += self._db.execute(f"SELECT * FROM live WHERE name IN ({','.join('?' * len(some))})", some)
-        return rows
-
-    def _end(self, rows: list[_Row]) -> None:
-        self._db.executemany("DELETE FROM live WHERE name = ?", [row[:1] for row in rows])
-        self._db.executemany("INSERT INTO past VALUES (?, ?, ?, ?, ?)", [(self._number, *row) for row in rows])
-        self._db.executemany("DELETE FROM expiring WHERE slot = ?", [(slot,) for _, _, _, slot in rows])
-        self._keys -= len(rows)
-        self._digest -= sum(found for _, _, found, _ in rows)

@@ -10,9 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from tempfile import TemporaryFile, gettempdir
 from typing import IO, NamedTuple
 
 from kvclient import InvalidRequest, Kv
@@ -20,6 +19,7 @@ from kvclient.wire.lock_keys import TOKENS
 from kvnode.core.model.fencing_tokens import counter_after_restore
 from kvnode.tools.admin import output
 from kvnode.tools.admin.target import Target
+from kvnode.tools.bulk import pipes
 from kvnode.tools.bulk.backup.archive import Summary, Tally
 from kvnode.tools.bulk.continuous import choice, reader
 from kvnode.tools.bulk.continuous.choice import At
@@ -65,32 +65,22 @@ def interrupted(job: ImportJob, target: Target, part: Part | None) -> Pin | None
 
 
 @contextmanager
-def written(path: Path, at: At | None, pin: Pin | None, store: str | None) -> Iterator[PointBackup]:
-    """A context manager that yields a backup of the selected point, of all stores or one. Raises InvalidRequest."""
-    stores = None if store is None else [store]
+def written(path: Path, at: At | None, pin: Pin | None, stores: list[str] | None) -> Iterator[PointBackup]:
+    """A context manager that yields a backup of the selected point, of `stores` or all. Raises InvalidRequest."""
     with ExitStack() as stack:
         with reader.opened(path) as source:
             point = choice.select(source, at) if pin is None else _pinned(source, at, pin)
             choice.check_stores(source, point, stores)
-            try:
-                file = stack.enter_context(TemporaryFile())
+            with pipes.spooling("the point", stack) as file:
                 summary = source.write_backup(point, file, stores)
-                file.flush()
-            except OSError as error:
-                with suppress(OSError):  # closing the file repeats a failed write
-                    stack.close()
-                raise InvalidRequest(
-                    f"cannot write the point to {gettempdir()}: {error.strerror or error}; set TMPDIR to a directory"
-                    " with free space"
-                ) from error
             counters = {name: _last_counter(source, name) for name in stores or summary.stores}
         output.notice(f"{path}: the point at {point.describe()}, with {summary.describe_keys()}")
         yield PointBackup(file, summary, point, counters)
 
 
 def _pinned(source: Reader, at: At | None, pin: Pin) -> Point:
-    point = source.at_or_before(pin.time_ms)
-    if point is None or point.time_ms != pin.time_ms:
+    point = source.exactly_at(pin.time_ms)
+    if point is None:
         remedy = "save a new preview" if pin.is_preview else "remove that file to start over"
         instant = describe_time(pin.time_ms)
         raise InvalidRequest(f"{pin.origin} is for the point at {instant}, which {source.path} does not have; {remedy}")

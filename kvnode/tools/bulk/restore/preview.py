@@ -117,18 +117,18 @@ class _Comparison:
                 await self._compare([(absent, b"")])
             return
         await self.replicas.connect()
-        async with aclosing(self.replicas.ranges(self._part.prefix)) as ranges:
+        async with aclosing(self.replicas.ranges(self._part.start)) as ranges:
             async for last, listings in ranges:
                 await self._compare_range(last, listings)
         # A key of the backup gets a read of its own if a listing fails, but only a listing can reveal a newer key.
-        self.has_all_newer = self.replicas.has_listed_all(self._part.prefix)
+        self.has_all_newer = self.replicas.has_listed_all(self._part.start)
         if self._lists_newer:
             self.replicas.missed |= self.replicas.failed
             if not self.has_all_newer:
                 raise QuorumUnreachable("a listing has failed or the ring has changed, so newer keys may be missing")
 
     async def _compare_range(self, last: str | None, listings: dict[str, dict[str, bytes]]) -> None:
-        listed = [(key, 0, _LACKING) for key in sorted(set[str]().union(*listings.values()))]
+        listed = [(key, 0, _LACKING) for key in sorted(set[str]().union(*listings.values())) if self._part.selects(key)]
         batch: list[tuple[_Saved, bytes | None]] = []
         reads = read_bytes = 0
         for key, same in groupby(heapq.merge(self._saved_keys(last), listed, key=itemgetter(0)), itemgetter(0)):

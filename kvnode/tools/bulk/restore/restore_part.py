@@ -39,7 +39,7 @@ from kvnode.tools.bulk.importing.importer import EXPIRED, Importer, ImportJob, R
 from kvnode.tools.bulk.importing.streams import Entry
 from kvnode.tools.bulk.jsonl import Line
 from kvnode.tools.bulk.restore import restore, tokens
-from kvnode.tools.bulk.restore.sorted_part import SortedPart
+from kvnode.tools.bulk.restore.sorted_part import SortedPart, glob_of, is_selected
 
 CHANGED = 3
 """The exit code if a selected key was written after the preview. It is that of an ETag mismatch."""
@@ -48,12 +48,14 @@ _SKIPPED_AT_ONCE = 16
 
 
 class Part(NamedTuple):
-    """The part of a backup to restore (a store and a key prefix), with the options to overwrite and to rename it."""
+    """The part of a backup to restore (some keys of a store), with the options to overwrite and to rename it."""
 
     store: str
     prefix: str = ""
     overwrite: bool = False
     into: str | None = None
+    match: str | None = None
+    """A pattern that the keys must fit, as in a scan."""
 
     @property
     def destination(self) -> str:
@@ -67,13 +69,21 @@ class Part(NamedTuple):
 
     def as_json(self) -> str:
         """Return the text by which a checkpoint recognizes a restore of this part."""
-        if self.into is None:  # the releases without `into` wrote three fields, and their checkpoints must still match
-            return output.as_json((self.store, self.prefix, self.overwrite))
-        return output.as_json(self)
+        # Earlier releases wrote three or four fields, and their checkpoints must still match.
+        return output.as_json(self if self.match is not None else self[:3] if self.into is None else self[:4])
+
+    @property
+    def start(self) -> str:
+        """The longest known prefix of all keys of the part."""
+        return (self.match is not None and glob_of(self.match).narrowed(self.prefix)) or self.prefix
+
+    def selects(self, key: str) -> bool:
+        """Return whether the prefix and the pattern select `key`."""
+        return is_selected(key, self.prefix, self.match)
 
     def includes(self, line: Line | None) -> bool:
         """Return whether a parsed line of the backup belongs to this part."""
-        return line is not None and line.store == self.store and line.key.startswith(self.prefix)
+        return line is not None and line.store == self.store and self.selects(line.key)
 
 
 class PartReport(NamedTuple):
@@ -107,6 +117,7 @@ class PartReport(NamedTuple):
         names += ["equal", "changed", "deleted"] if self.is_selection else []
         shared = ("before", "bad", "refused", "unknown", "seconds", "complete", "problems")
         asked = {"store": part.store, "into": part.destination, "prefix": part.prefix, "dry_run": self.is_dry_run}
+        asked["match"] = part.match
         is_minimum = not (self.has_all_newer and self.run.is_complete)
         newer = {} if self.is_selection else {"newer": self.counts["newer"], "newer_is_minimum": is_minimum}
         return {**asked, **{name: self.counts[name] for name in names}, **newer, **{name: run[name] for name in shared}}
@@ -117,6 +128,7 @@ class PartReport(NamedTuple):
         run = self.run
         part = self.part
         text = f"store {part.destination!r}" + (f", prefix {part.prefix!r}" if part.prefix else "")
+        text += "" if part.match is None else f", pattern {part.match!r}"
         details = []
         if predicts:
             created = f"{output.counted(counts['created'], 'key')} {'would be ' if self.is_dry_run else ''}created"
@@ -148,11 +160,13 @@ class PartReport(NamedTuple):
 
 
 def check_part(summary: Summary, part: Part) -> None:
-    """Raise InvalidRequest if the prefix or the new name is invalid, or if the backup lacks the store."""
+    """Raise InvalidRequest if the prefix, pattern or new name is invalid, or if the backup lacks the store."""
     try:
         part.prefix.encode()
     except UnicodeEncodeError as error:
         raise InvalidRequest(f"the prefix is not valid Unicode: {part.prefix!r:.80}; keys are UTF-8") from error
+    if part.match is not None:
+        glob_of(part.match)
     if part.store not in summary.stores:
         stores = exporter.format_store_counts({name: tally.user_keys for name, tally in summary.stores.items()})
         raise InvalidRequest(f"the backup has no store {part.store!r}; its stores and key counts are {stores}")
@@ -234,14 +248,16 @@ async def count_newer_keys(kv: Kv, saved: SortedPart, done: PartReport) -> None:
     """Count in `done` the live keys that `saved` lacks, which the restore has left. Raises the errors of a scan."""
     part = done.part
     with output.step("looking for newer keys") as step:
-        async for item in kv.store(part.destination, consistency="strong").scan(part.prefix, complete=True):
+        store = kv.store(part.destination, consistency="strong")
+        async for item in store.scan(part.prefix, match=part.match, complete=True):
             step.done += 1
             done.counts["newer"] += not (saved.has(item.key) or belongs_to_locks(item))
 
 
 def warn_of_no_keys(part: Part) -> None:
     """Warn that the backup has no key in `part`."""
-    output.notice(f"warning: the backup has no key in store {part.store!r} that starts with {part.prefix!r}")
+    pattern = "" if part.match is None else f" and matches {part.match!r}"
+    output.notice(f"warning: the backup has no key in store {part.store!r} that starts with {part.prefix!r}{pattern}")
 
 
 def warn_of_missed(replicas: AllReplicas) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from functools import lru_cache
 from io import BufferedReader
 from typing import IO, TYPE_CHECKING, Any, cast
 
@@ -14,6 +15,7 @@ import msgspec
 from xxhash import xxh3_128_digest
 
 from kvclient import InvalidRequest
+from kvclient.internal import Glob
 from kvnode.tools.admin import output
 from kvnode.tools.bulk.backup import archive
 from kvnode.tools.bulk.restore import restored_state
@@ -22,6 +24,13 @@ if TYPE_CHECKING:
     import sqlite3
 
 _encode = msgspec.msgpack.Encoder().encode
+glob_of = lru_cache(maxsize=1)(Glob)
+"""Compiles a pattern. Raises InvalidRequest."""
+
+
+def is_selected(key: str, prefix: str, match: str | None) -> bool:
+    """Return whether a scan with `prefix` and the pattern `match` would list `key`."""
+    return key.startswith(prefix) and (match is None or glob_of(match).matches(key))
 
 
 def fingerprint(contents: list[bytes], expires_ms: int) -> bytes:
@@ -49,9 +58,8 @@ class SortedPart:
         return self._execute("SELECT 1 FROM lines WHERE key = ?", (key,)).fetchone() is not None
 
     def select(self, number: int, key: str, etag: str | None) -> bool:
-        """Select `key` for line `number` of a preview. Return False if it is already selected with another ETag."""
-        self._execute("INSERT OR IGNORE INTO selected VALUES (?, ?, ?)", (number, key, etag))
-        return self.etag(key) == etag
+        """Select `key` for line `number` of a preview. Return False, and change nothing, if it is selected."""
+        return self._execute("INSERT OR IGNORE INTO selected VALUES (?, ?, ?)", (number, key, etag)).rowcount == 1
 
     def etag(self, key: str) -> str | None:
         """Return the ETag with which `key` was selected. None means that the key was missing."""
@@ -64,8 +72,11 @@ class SortedPart:
 
 
 @contextmanager
-def sorted_part(file: IO[bytes], store: str, prefix: str) -> Iterator[SortedPart]:
-    """Index the keys of `store` with `prefix`. `file` must have passed `archive.check`. Raises InvalidRequest."""
+def sorted_part(file: IO[bytes], store: str, prefix: str, match: str | None = None) -> Iterator[SortedPart]:
+    """Index the keys of `store` that have `prefix` and fit the pattern `match`. Raises InvalidRequest.
+
+    `file` must have passed `archive.check`.
+    """
     try:
         import sqlite3  # some builds of Python lack it, and other restores succeed without it
     except ImportError as error:
@@ -79,7 +90,7 @@ def sorted_part(file: IO[bytes], store: str, prefix: str) -> Iterator[SortedPart
             )
             with output.step("sorting the backup", "lines") as step:
                 lines = step.counting(BufferedReader(cast(Any, archive.decompressed(file)), 1 << 20))
-                database.executemany("INSERT INTO lines VALUES (?, ?, ?, ?)", _rows(lines, store, prefix))
+                database.executemany("INSERT INTO lines VALUES (?, ?, ?, ?)", _rows(lines, store, prefix, match))
                 database.execute("CREATE INDEX by_key ON lines (key, expires_ms, fingerprint)")
             yield SortedPart(database)
     except sqlite3.OperationalError as error:
@@ -88,11 +99,13 @@ def sorted_part(file: IO[bytes], store: str, prefix: str) -> Iterator[SortedPart
         ) from error
 
 
-def _rows(lines: Iterator[bytes], store: str, prefix: str) -> Iterator[tuple[str, int, bytes, bytes]]:
+def _rows(
+    lines: Iterator[bytes], store: str, prefix: str, match: str | None
+) -> Iterator[tuple[str, int, bytes, bytes]]:
     for number, line in enumerate(lines, 1):
         try:
             entry = restored_state.parse_usual(line) or restored_state.parse(line)
-            if entry is not None and entry.store == store and entry.key.startswith(prefix):
+            if entry is not None and entry.store == store and is_selected(entry.key, prefix, match):
                 entry.key.encode()
                 yield entry.key, entry.expires_ms, fingerprint(entry.contents, entry.expires_ms), line
         except (InvalidRequest, UnicodeEncodeError) as error:

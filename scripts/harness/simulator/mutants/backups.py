@@ -25,6 +25,10 @@ def snapshot_needs_one_replica(patch: Patcher) -> None:
     patch.setattr(ClusterSnapshot, "_covers", lambda snapshot, replicas, nodes: any(name in nodes for name in replicas))
 
 
+def snapshot_takes_an_unread_commit_for_none(patch: Patcher) -> None:
+    patch.setattr(ClusterSnapshot, "check_primaries", lambda snapshot, primaries: None)
+
+
 def preview_trusts_one_listing(patch: Patcher) -> None:
     patch.setattr(AllReplicas, "agreed", lambda replicas, listings, key: listings[min(listings)].get(key, b""))
 

@@ -10,8 +10,8 @@ from kvnode.server.storage.group_commit import Group
 from kvnode.tools.bulk.backup import changes
 from kvnode.tools.bulk.backup.changes import Layout
 from kvnode.tools.bulk.backup.snapshot import ClusterSnapshot
+from kvnode.tools.bulk.continuous.draft import Draft
 from kvnode.tools.bulk.continuous.increments import Increments
-from kvnode.tools.bulk.continuous.writer import Draft
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -18,7 +18,6 @@ from kvnode.tools.cli.bulk import backup
     [
         ("--every 5s", "--every requires --follow"),
         ("--keep 1d", "--keep requires --follow"),
-        ("--store orders", "--store requires --follow"),
         ("--follow --wait 5", "--wait is for a single backup"),
         ("--follow --no-require-snapshot", "--no-require-snapshot is for a single backup"),
         ("--follow --json", "--json is for a single backup"),
@@ -46,4 +45,4 @@ def test_a_signal_is_the_ordinary_end_of_a_follower(tmp_path, monkeypatch):
     monkeypatch.setattr(Follower, "run", interrupted)
     result = CliRunner().invoke(backup, [str(tmp_path / "shop.db"), "--follow", "--address", "127.0.0.1:1"])
     assert (result.exit_code, result.output) == (0, "")
-    assert sorted(each.name for each in tmp_path.iterdir()) == ["shop.db", "shop.db-lock"]
+    assert sorted(each.name for each in tmp_path.iterdir()) == ["shop.db", "shop.db-lock", "shop.db-reserve"]

@@ -16,7 +16,7 @@ from kvclient import ConfigError, InvalidRequest
 from kvnode.tools.bulk.backup import archive
 from kvnode.tools.bulk.continuous import reader, writer
 from kvnode.tools.bulk.continuous.comparison import Comparison
-from kvnode.tools.bulk.continuous.layout import Damaged
+from kvnode.tools.bulk.continuous.layout import CannotWrite, Damaged
 from kvnode.tools.bulk.continuous.point import Scope, gaps
 from kvnode.tools.bulk.continuous.verification import verify
 from kvnode.util import destination
@@ -143,8 +143,8 @@ def test_erased_keys_leave_no_bytes_and_the_file_stops_growing(tmp_path):
 
 def test_a_full_disk_damages_no_point_and_the_writer_goes_on(path):
     with writer.opened(path) as file:
-        file.reader.db.execute("PRAGMA max_page_count = 20")
-        with pytest.raises(writer.CannotWrite, match="full"):
+        file.reader.db.execute("PRAGMA max_page_count = 30")
+        with pytest.raises(CannotWrite, match="full"):
             add_point(file, {"large": "x" * 500_000})
         add_point(file, {"small": 1})
     assert history(path) == [*STATES, {"small": 1}]
@@ -161,10 +161,10 @@ def test_a_full_disk_damages_no_point_and_the_writer_goes_on(path):
 )
 def test_a_draft_that_a_full_disk_has_rolled_back_writes_nothing_more(path, step):
     with writer.opened(path) as file, file.drafting(SCOPE, is_whole=False) as draft:
-        file.reader.db.execute("PRAGMA max_page_count = 20")
-        with pytest.raises(writer.CannotWrite, match="full"):
+        file.reader.db.execute("PRAGMA max_page_count = 30")
+        with pytest.raises(CannotWrite, match="full"):
             draft.put(page({"large": "x" * 500_000}))
-        with pytest.raises(writer.CannotWrite, match="rolled back"):
+        with pytest.raises(CannotWrite, match="rolled back"):
             step(draft)
         assert verify(file.reader).damage == ""
     assert history(path) == STATES
@@ -204,20 +204,47 @@ def test_a_power_cut_leaves_whole_points_and_the_writer_goes_on(path, tmp_path, 
 @pytest.mark.parametrize(
     ("damage", "intact"),
     [
-        ("UPDATE slots SET record = zeroblob(length(record)) WHERE id = 4", 2),
-        ("DELETE FROM live WHERE first = 4", 3),
-        ("UPDATE past SET ended = 4 WHERE ended = 3", 2),
-        ("UPDATE points SET time_ms = 5 WHERE number = 3", 2),
-        ("DELETE FROM points WHERE number = 2", 1),
-        ("DELETE FROM points WHERE number = 4", 3),
+        ("UPDATE slots SET record = zeroblob(length(record)) WHERE id = 4", [1, 2, 4]),
+        ("DELETE FROM live WHERE first = 4", [1, 2, 3]),
+        ("UPDATE past SET ended = 4 WHERE ended = 3", [1, 2, 4]),
+        ("UPDATE points SET time_ms = 5 WHERE number = 3", [1, 2, 4]),
+        ("DELETE FROM points WHERE number = 2", [1, 3, 4]),
+        ("DELETE FROM points WHERE number = 4", [1, 2, 3]),
     ],
 )
-def test_a_damaged_file_is_right_up_to_a_stated_point(path, damage, intact):
+def test_a_damaged_file_has_the_points_that_a_check_states(path, damage, intact):
     run_sql(path, damage)
     with reader.opened(path) as file:
         verdict = verify(file)
         assert verdict.damage
-        assert [values_at(file, point) for point in verdict.intact] == STATES[:intact]
+        assert {point.number: values_at(file, point) for point in verdict.intact} == {n: STATES[n - 1] for n in intact}
+
+
+@pytest.mark.slow
+def test_after_any_bad_sector_a_check_names_the_newest_point_that_can_be_restored(tmp_path):
+    states = [{f"k{at}": turn for at in range(turn % 2, 6)} | {"page": f"{turn // 40} " * 3000} for turn in range(120)]
+    with writer.opened(tmp_path / "shop.db") as file:
+        file.reader.db.execute("PRAGMA synchronous = OFF")
+        points = [add_point(file, state) for state in states]
+    data = file.path.read_bytes()
+
+    def is_restored(damaged, point):
+        with suppress(Damaged):
+            return damaged.exactly_at(point.time_ms) == point and values_at(damaged, point) == states[point.number - 1]
+        return False
+
+    newest = set()
+    for start in range(4096, len(data), 4096):
+        (copy := tmp_path / "copy.db").write_bytes(data[:start] + bytes(4096) + data[start + 4096 :])
+        with reader.opened(copy) as damaged:
+            intact = []
+            with suppress(InvalidRequest):
+                intact = verify(damaged).intact
+            assert all(is_restored(damaged, point) for point in intact[:1] + intact[-1:]), start
+            number = intact[-1].number if intact else 0
+            assert not any(is_restored(damaged, point) for point in points[number:][::-7]), start
+            newest.add(number)
+    assert {0, 80, 120} < newest
 
 
 @pytest.mark.parametrize(
@@ -319,6 +346,6 @@ def test_a_file_of_the_first_format_opens_and_can_be_continued(tmp_path):
 
 
 def test_a_later_format_is_refused(path):
-    run_sql(path, "PRAGMA user_version = 2")
+    run_sql(path, "PRAGMA user_version = 3")
     with pytest.raises(InvalidRequest, match="upgrade kvnode"):
         history(path)

@@ -23,7 +23,6 @@ from kvnode.tools.bulk.importing import formats, streams, tables
 from kvnode.tools.bulk.importing.formats import ReadOptions
 from kvnode.tools.bulk.importing.json_stream import JsonStream, check_line_size, check_size
 from kvnode.tools.bulk.importing.tables import Columns
-from kvnode.tools.bulk.restore import differences
 from kvnode.tools.cli.transact import parse_operations
 
 LIMIT = 1 << 16
@@ -621,19 +620,6 @@ def test_a_skipped_value_may_span_chunks():
     stream = JsonStream(io.StringIO(json.dumps(['\\"]'] * 20_000, indent=0) + " 7"), LIMIT)
     stream.skip()
     assert (stream.value(), stream.line) == ("7", 20_002)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("wrapper", [b'{"orders":[%b{}]}', b'{"key":[%b{}]}', b"[[%b{}]]"])
-def test_a_dump_is_refused_as_a_preview_without_being_held_in_memory(wrapper):
-    dump = wrapper % (b'{"state":"%b"},' % (b"x" * 100) * 30_000)
-    tracemalloc.start()
-    try:
-        with pytest.raises(InvalidRequest, match="line 1: an entry needs the fields"):
-            differences.select("dump", io.BytesIO(dump), None, "default")
-        assert tracemalloc.get_traced_memory()[1] < len(dump)
-    finally:
-        tracemalloc.stop()
 
 
 def test_an_empty_table_is_not_called_json():
