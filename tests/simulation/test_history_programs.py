@@ -709,6 +709,19 @@ def test_each_fault_has_a_row_beside_the_healthy_time():
     assert 1 <= float(rows[1][-2].removesuffix(" s")) < 2
 
 
+def test_the_table_lists_every_call_that_the_summary_counts_as_failed():
+    async def program(sim, ada, bob):
+        await ada.put("stock", 1)
+        sim.faults.hold_answers("n1")
+        cancelled = (asyncio.wait_for(call, 0.1) for call in (ada.get("stock"), ada.incr("stock")))
+        await asyncio.gather(bob.get("stock"), *cancelled, return_exceptions=True)
+        sim.faults.heal()
+
+    text = str(history_of(program).check())
+    assert "; 3 failed or had no answer." in text
+    assert re.search(r"unable to reply .*  2 without an answer, 1 DeadlineExceeded\n?", text), text
+
+
 @pytest.mark.slow
 def test_a_pop_that_discards_a_computation_is_recorded_as_a_delete_too():
     async def program(sim, ada, bob):

@@ -149,9 +149,7 @@ class HistoryReport:
         """Return the first lines. What the program has lost comes before a verdict that only concerns kvnode."""
         keys = [calls for key, calls in self._results.calls.items() if key not in self._results.unknown]
         made = [[call.entry for call in calls if call.entry and not call.entry.is_extra] for calls in keys]
-        failures = sum(
-            entry.status == "info" or bool(entry.error) for each in made for entry in each if entry.status != "ok"
-        )
+        failures = sum(costs.has_failed(entry) for each in made for entry in each)
         errors = f"; {failures:,} failed or had no answer" if failures else ""
         verdict = f"{self.verdict.capitalize()}: {_HEADLINES[self.verdict]}."
         checked = f"Checked {counted(sum(map(len, made)), 'call')} on {counted(len(keys), 'key')}{errors}."

@@ -30,6 +30,8 @@ class Cost:
     errors: Counter[str] = field(default_factory=Counter)
     unknown_outcomes: int = 0
     """The writes without a definite answer, whether they raised an error, were cancelled, or their process ended."""
+    unanswered: int = 0
+    """The reads and writes with neither an answer nor an error, because they were cancelled or their process ended."""
     longest_wait_s: float = 0.0
 
     def add(self, entry: Entry) -> None:
@@ -37,6 +39,8 @@ class Cost:
         self.calls += 1
         if entry.error:
             self.errors[entry.error] += 1
+        elif has_failed(entry):
+            self.unanswered += 1
         self.unknown_outcomes += entry.status == "info" and entry.f not in ("read", "exists")
         if entry.ended_ns is not None:
             self.longest_wait_s = max(self.longest_wait_s, (entry.ended_ns - entry.call_ns) / 1e9)
@@ -50,12 +54,17 @@ class Cost:
             f"{self.calls:,}",
             f"{self.unknown_outcomes:,}",
             f"{self.longest_wait_s:.3f} s",
-            _errors_text(self.errors),
+            _errors_text(self.errors + Counter({"without an answer": self.unanswered})),
         )
 
     def as_json(self) -> dict[str, Any]:
         """Return the fields for `kvnode chaos --json`."""
         return {name: round(value, 6) if isinstance(value, float) else value for name, value in vars(self).items()}
+
+
+def has_failed(entry: Entry) -> bool:
+    """Return whether a call raised an error or had no answer. The summary and the table both count these calls."""
+    return bool(entry.error) or entry.status == "info"
 
 
 def _errors_text(errors: Counter[str]) -> str:

@@ -107,7 +107,9 @@ def _remedy_of(trial: Trial) -> str:
     if (call := _lost_reply(trial)) is None:
         return ""
     if call.process == ANONYMOUS:
-        remedy = "read the key before you repeat the write or undo it, to learn whether it was applied"
+        remedy = "read the key before you repeat the write or undo it, through the same gateway"
+        if call.site.line.startswith("kvnode"):  # the next command is another client, which cannot settle the write
+            remedy = "read the key, and repeat or undo the write only with that read's `--etag`"
     elif call.site.library_line:
         remedy = "assume that the library's call may have taken effect, and check that before you repeat it or undo it"
     elif call.site.method == "atomically":
@@ -116,10 +118,11 @@ def _remedy_of(trial: Trial) -> str:
         remedy = "use `error.item` if `delete(key, etag=error.item.etag, operation_id=error.operation_id)` succeeds"
     elif CALLS[call.site.method].takes_operation_id:
         remedy = (
-            "give the call and its retries one `operation_id`, or read the key strongly before you repeat or undo it"
+            "give the call and its retries one `operation_id` from `kv.new_operation_id()`, or read the key with the"
+            " same client before you repeat or undo it"
         )
     else:
-        remedy = "read the key strongly before you repeat the write or undo it, to learn whether it was applied"
+        remedy = "read the key with the same client before you repeat the write or undo it"
     return f"The usual remedy: {remedy}."
 
 
