@@ -48,7 +48,7 @@ class Audit:
             fields = {"user": client.user.name if client.user else None, "address": client.address, **fields}
         _log.info("%s", event, extra={"audit": {"event": event, **fields}})
 
-    def refuse(self, event: str, client: ClientLink | Anonymous, why: str) -> None:
+    def refuse(self, event: str, client: ClientLink | Anonymous, why: str, **fields: Any) -> None:
         """Log a denial, unless one was logged for the same address and user within the last second."""
         caller = client.address, client.user.name if client.user else ""
         last_s, suppressed = self._refused.pop(caller, (-_PERIOD_S, 0))
@@ -58,4 +58,4 @@ class Audit:
         if len(self._refused) >= _ADDRESSES_MAX:
             del self._refused[next(iter(self._refused))]
         self._refused[caller] = self._now_s(), 0
-        self.note(event, client, why=why, **({"more": suppressed} if suppressed else {}))
+        self.note(event, client, why=why, **fields, **({"more": suppressed} if suppressed else {}))

@@ -26,6 +26,7 @@ from kvnode.server.security.user_certificates import UserCertificates
 from kvnode.util.accounts import CALLER_GONE, AccountCheck
 
 _REMEDY = "pass ca=... with cert=... and key=..., or token=... (docs/how-to/secure.md)"
+_TOKEN_ID_DIGITS = 8
 
 
 class DeniedError(Exception):
@@ -83,7 +84,7 @@ class Authenticator:
             self._audit.refuse("refused", link, str(denied))
             return str(denied)
         if link.user:
-            self._audit.note("admitted", link)
+            self._audit.note("admitted", link, **_token_field(link))
             self.certificates.note(link.user.name, link.certificate)
         return ""
 
@@ -137,7 +138,7 @@ class Authenticator:
                     _check_time(link.certificate, now_s)
                     self._identify(link)
             except DeniedError as denied:
-                self._audit.refuse("refused", link, str(denied))
+                self._audit.refuse("refused", link, str(denied), **_token_field(link))
                 link.close(DENIED, str(denied))
 
     def _check_issuer(self, link: SocketLink) -> None:
@@ -178,6 +179,20 @@ class Authenticator:
 def _check_time(certificate: Mapping[str, Any], now_s: float) -> None:
     if certificate and ssl.cert_time_to_seconds(certificate["notAfter"]) < now_s:
         raise DeniedError(f"this certificate expired on {certificate['notAfter']}; renew it with `kvnode certs`")
+
+
+def _token_field(link: SocketLink) -> dict[str, str]:
+    """Return the audit field that names the token with which a user has logged in, if it has sent one.
+
+    A token that was never accepted gets no name, because it could be a weak password that its hash would give away.
+    """
+    digest = cast(HelloFields, link.greeting)["token"] if link.user else ""
+    return {"token_id": token_id(digest)} if digest else {}
+
+
+def token_id(digest: str) -> str:
+    """Return a token's name in the audit log. It is the start of its hash, so the cluster file shows it too."""
+    return digest[:_TOKEN_ID_DIGITS]
 
 
 def hash_token(token: str) -> str:

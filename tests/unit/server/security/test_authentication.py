@@ -1,9 +1,11 @@
-"""Which links are closed when a certificate expires (S7)."""
+"""Which links are admitted or closed, and what the audit log says about them (S7, S12, S17)."""
 
 from __future__ import annotations
 
+import logging
 import os
 import ssl
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,8 +15,9 @@ from support.accounts import OTHER_UID
 from kvclient.net.addressing.socket_owners import CLOSED
 from kvclient.wire import codes
 from kvnode.config import local
+from kvnode.config.security import SecurityConfig, UserConfig
 from kvnode.server.security.audit import Audit
-from kvnode.server.security.authentication import Authenticator
+from kvnode.server.security.authentication import Authenticator, hash_token
 from kvnode.util.accounts import AccountCheck
 
 ENDS = "Jan  5 09:00:00 2030 GMT"
@@ -52,3 +55,24 @@ async def test_a_client_waits_for_a_slow_check_of_its_account(owner: int, is_ope
     Authenticator(local(1), audit, bool, accounts).check_account(link, lambda: events.append("admitted"))
     await accounts.refusal(*link.ends)  # the checks end in order
     assert events == expected
+
+
+def test_the_audit_log_tells_a_users_tokens_apart_and_names_no_unknown_one(caplog: Any) -> None:
+    caplog.set_level(logging.INFO)
+    old, new = hash_token("old"), hash_token("new")
+    config = replace(local(1), security=SecurityConfig("users"), users={"shop": UserConfig(token_sha256=(old, new))})
+    authenticator = Authenticator(config, Audit("access", lambda: 0.0), lambda certificate: True)
+    links: list[Any] = []
+    for token in ("old", "new", "guess"):
+        link: Any = SimpleNamespace(kind="client", certificate={}, user=None, address="", is_tls=True, close=print)
+        link.greeting = {"role": "client", "token": token}
+        if not authenticator.authenticate(link, link.greeting):
+            links.append(link)
+    authenticator.load_users(replace(config, users={"shop": UserConfig(token_sha256=(new,))}))
+    authenticator.reauthenticate(links, 0)
+    assert [(record.audit["event"], record.audit.get("token_id")) for record in caplog.records] == [
+        ("admitted", old[:8]),
+        ("admitted", new[:8]),
+        ("refused", None),
+        ("refused", old[:8]),
+    ]

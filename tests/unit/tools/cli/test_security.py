@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -50,7 +51,9 @@ def test_a_token_is_printed_once_with_its_digest_for_the_cluster_file(tmp_path: 
     """S5"""
     first, second = run(token, "shop"), run(token, "shop")
     assert first.stdout != second.stdout
-    assert first.stderr == f'[users.shop]\ntoken_sha256 = ["{hash_token(first.stdout.strip())}"]\n'
+    digest = hash_token(first.stdout.strip())
+    assert tomllib.loads(first.stderr) == {"users": {"shop": {"token_sha256": [digest]}}}
+    assert first.stderr.endswith(f"token_id {digest[:8]}\n")
     out = tmp_path / "shop.token"
     result = run(token, "shop", "--out", str(out))
     assert (result.stdout, out.stat().st_mode & 0o777) == ("", 0o600)
