@@ -177,6 +177,7 @@ class Statistics:
             return 0
         self.queued.add(now_s - started_s, weight)
         self.hot.add(name, weight, now_s)
+        self.clients.history.keys.add(name, float(weight))
         return weight
 
     def sample_tag(self, name: bytes, weight: int) -> None:

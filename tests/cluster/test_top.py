@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import re
 import signal
 import subprocess
 import sys
@@ -71,6 +72,14 @@ def test_each_forked_worker_is_one_row_with_its_programs_name(shared_cluster: Re
     assert "widened" not in shared_cluster.kvnode("top", "--since", minute).stdout
 
 
+def test_hot_names_a_prefix_of_the_last_minutes(shared_cluster: RealCluster) -> None:
+    with kvclient.sync.connect(shared_cluster.addresses, timeout=60) as kv:
+        kv.store("tenants").get_many([f"\x1bacme/{number}" for number in range(5000)])
+    text = shared_cluster.kvnode("hot", "--since", "1m", "--limit", "20").stdout
+    assert re.search(r"tenants +\S+acme/\* +\d+% ", text), text
+    assert "\x1b" not in text
+
+
 def test_it_refreshes_on_a_terminal_until_ctrl_c(shared_cluster: RealCluster) -> None:
     controller, terminal = pty.openpty()
     termios.tcsetwinsize(terminal, (24, 80))
@@ -101,7 +110,10 @@ def test_it_refreshes_on_a_terminal_until_ctrl_c(shared_cluster: RealCluster) ->
         (("--since", "2999-01-01T00:00Z"), "in the future"),
     ],
 )
-def test_a_wrong_period_is_refused(command: Any, tmp_path: Path, options: tuple[str, ...], words: str) -> None:
-    done = command("top", *options, "--data-dir", str(tmp_path))
+@pytest.mark.parametrize("name", ["top", "hot"])
+def test_a_wrong_period_is_refused(
+    command: Any, tmp_path: Path, name: str, options: tuple[str, ...], words: str
+) -> None:
+    done = command(name, *options, "--data-dir", str(tmp_path))
     assert done.returncode == 2
     assert words in done.stderr

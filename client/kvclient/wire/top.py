@@ -1,9 +1,9 @@
-"""The fields of the reply to `ListClients`, from which `kvnode top` builds its tables (R264).
+"""The fields of the reply to `ListClients`, for `kvnode top` and `kvnode hot` (R264, R296).
 
 As in `admin_replies`, these types are checked statically, and their names are part of the wire protocol.
 """
 
-from typing import Final, TypedDict
+from typing import Final, NotRequired, TypedDict
 
 MINUTE_MS: Final = 60_000
 HISTORY_MINUTES: Final = 60
@@ -14,6 +14,9 @@ MEMBER_LIMIT: Final = 1 << 32
 
 Subject = tuple[str, str, str, bool]
 """The kind of a call, its store, its key, and whether that is a prefix. The store is "" if it is absent or hidden."""
+
+KeyEntry = tuple[str, str, bool, float]
+"""A store, a key, whether only the start of the key is given, and the number of requests for which it stands."""
 
 
 class CallEntry(TypedDict):
@@ -66,3 +69,5 @@ class ClientsReply(TypedDict):
     only_user: str
     """The user whose clients the reply is limited to, or "" if it has all clients."""
     clients: list[ClientEntry]
+    keys: NotRequired[list[KeyEntry]]
+    """A sample of the keys that the user may read. A reply for the last seconds has none, and 0.13 lacks the field."""

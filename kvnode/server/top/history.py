@@ -1,4 +1,4 @@
-"""The clients' tallies of the last seconds, and of each minute of the last hour.
+"""The clients' tallies of the last seconds, and the tallies and keys of each minute of the last hour.
 
 Slots and minutes begin at multiples of their length in cluster time, so that all nodes report the same periods. Nothing
 is stored on disk. A finished minute has at most `MINUTE_CLIENTS_MAX` clients and their groups.
@@ -11,6 +11,8 @@ from typing import Final
 
 from kvclient.wire.top import HISTORY_MINUTES, MINUTE_MS
 from kvnode.core.client_load import Client, Period, Tally, thin
+from kvnode.core.key_sample import KEYS_KEPT, KeyCounts, KeySample, thin_keys
+from kvnode.server.top.calls import NAME_BYTES_MAX
 
 SLOT_MS: Final = 5000
 MINUTE_CLIENTS_MAX: Final = 48
@@ -25,6 +27,10 @@ class History:
         self._previous = Period(0)
         self._minutes: deque[Period] = deque(maxlen=HISTORY_MINUTES + 1)
         """Oldest first. The last is the minute of the current slot, and does not include that slot yet."""
+        self.keys = KeySample(NAME_BYTES_MAX)
+        """The keys of the current minute."""
+        self._finished_keys: deque[tuple[int, KeyCounts]] = deque(maxlen=HISTORY_MINUTES)
+        """The beginning and the keys of each finished minute."""
 
     def add(self, client: Client, tally: Tally) -> None:
         """Add calls of `client` to the current slot."""
@@ -52,6 +58,8 @@ class History:
             minute.shrink(MINUTE_CLIENTS_MAX)
             for kept in minute.tallies.values():
                 kept.samples = thin(kept.samples, MINUTE_SAMPLES_MAX)
+            self._finished_keys.append((minute.from_ms, thin_keys(self.keys.counts, KEYS_KEPT)))
+            self.keys = KeySample(NAME_BYTES_MAX)
             self._minutes.append(Period(now_ms - now_ms % MINUTE_MS))
 
     @property
@@ -66,3 +74,8 @@ class History:
     def between(self, since_ms: int, until_ms: int) -> list[Period]:
         """Return the periods that began at or after `since_ms`, and before `until_ms`."""
         return [period for period in [*self._minutes, self._slot] if since_ms <= period.from_ms < until_ms]
+
+    def keys_between(self, since_ms: int, until_ms: int) -> list[KeyCounts]:
+        """Return the keys of each minute that began at or after `since_ms`, and before `until_ms`."""
+        minutes = [*self._finished_keys, (self._slot.from_ms, self.keys.counts)]
+        return [counts for from_ms, counts in minutes if since_ms <= from_ms < until_ms]

@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
-from kvclient.wire.top import MINUTE_MS, CallEntry, ClientEntry, ClientsReply, Subject
+from kvclient.wire.top import MINUTE_MS, CallEntry, ClientEntry, ClientsReply, KeyEntry, Subject
 from kvnode.core.acl import READ, User
 from kvnode.core.client_load import PROCESS, SAMPLES_MAX, Call, Client, Period, Sample, Tally, thin
+from kvnode.core.key_sample import KeyCounts, thin_keys
 from kvnode.server import messages as m
+from kvnode.server.top.calls import NAME_BYTES_MAX
 from kvnode.server.top.recorder import Recorder
 
 LISTED_MAX: Final = 128
 """The most clients in one reply, apart from the groups that sum the others."""
+KEYS_LISTED_MAX: Final = 512
 
 _Minutes = dict[int, list[Tally]]
 """One client's tallies, by minute since 1970. The current minute has two, and a group may have more."""
@@ -51,7 +54,21 @@ def report_clients(recorder: Recorder, request: m.ListClients, user: User | None
         "first_ms": history.first_ms,
         "only_user": only_user,
         "clients": [_entry(client, tally, minutes[client], user) for client, tally in total.tallies.items()],
+        "keys": _keys(history.keys_between(request.since_ms, request.until_ms), user) if request.since_ms else [],
     }
+
+
+def _keys(minutes: list[KeyCounts], user: User | None) -> list[KeyEntry]:
+    sums: defaultdict[bytes, float] = defaultdict(float)
+    for counts in minutes:
+        for name, requests in counts.items():
+            if user is None or user.is_allowed(READ, name):
+                sums[name] += requests
+    entries: list[KeyEntry] = []
+    for name, requests in thin_keys(dict(sums), KEYS_LISTED_MAX).items():
+        store, _, key = name[:NAME_BYTES_MAX].decode(errors="ignore").partition("\0")  # the cut may split a character
+        entries.append((store, key, len(name) > NAME_BYTES_MAX, requests))
+    return entries
 
 
 def _loads(minutes: _Minutes) -> dict[int, float]:

@@ -85,9 +85,7 @@ def join(
     rename: Rename = _unchanged,
 ) -> Report:
     """Return the report with `limit` clients, and half as many slow and large calls. `replies` must not be empty."""
-    until_ms = max(reply["until_ms"] for reply in replies.values())
-    since_ms = min(until_ms, *(reply["since_ms"] for reply in replies.values()))
-    seconds = _seconds(since_ms, until_ms)
+    seconds = _seconds(*_period(replies))
     # The nodes' last seconds differ if one has not begun its next slot, has been paused, or has a wrong clock.
     node_seconds = {
         node: seconds if span else _seconds(reply["since_ms"], reply["until_ms"]) for node, reply in replies.items()
@@ -97,21 +95,34 @@ def join(
     rows.sort(key=lambda row: -row["load"])
     calls_max = (limit + 1) // 2
     report = {
-        "since": _iso(since_ms),
-        "until": _iso(until_ms),
-        "seconds": round(seconds, 1),
+        **coverage(replies, failures, span),
         "only_user": next((reply["only_user"] for reply in replies.values() if reply["only_user"]), None),
         "clients": rows,
         "others": {"clients": 0, "calls_per_s": 0.0, "bytes_per_s": 0, "errors": 0, "conflicts": 0},
         "slowest": _worst([_calls(parts, rename, is_slow=True) for parts in clients], "duration_ms", calls_max),
         "largest": _worst([_calls(parts, rename, is_slow=False) for parts in clients], "bytes", calls_max),
         "estimates": ["load", "kind", "store", "key", "processes"],
+    }
+    return with_fewer_rows(report, limit, calls_max)
+
+
+def coverage(replies: Mapping[str, ClientsReply], failures: Mapping[str, str], span: Span | None) -> Report:
+    """Return the fields of a report that say which time it covers, and which nodes lack records of that time."""
+    since_ms, until_ms = _period(replies)
+    return {
+        "since": _iso(since_ms),
+        "until": _iso(until_ms),
+        "seconds": round(_seconds(since_ms, until_ms), 1),
         "missing": [
             *({"node": name, "before": None, "reason": why} for name, why in sorted(failures.items())),
             *_gaps(replies, since_ms if span is None else span.since_ms),
         ],
     }
-    return with_fewer_rows(report, limit, calls_max)
+
+
+def _period(replies: Mapping[str, ClientsReply]) -> tuple[int, int]:
+    until_ms = max(reply["until_ms"] for reply in replies.values())
+    return min(until_ms, *(reply["since_ms"] for reply in replies.values())), until_ms
 
 
 def with_fewer_rows(report: Report, limit: int, calls_max: int) -> Report:
@@ -265,8 +276,12 @@ def _widened(subject: Subject) -> set[Subject]:
     kind, store, key, _ = subject
     if not store:
         return {subject}
-    ends = [0, *(found.start() for found in _PREFIX_END.finditer(key))]
-    return {subject, *((kind, store, key[:end], True) for end in ends)}
+    return {subject, *((kind, store, prefix, True) for prefix in prefixes(key))}
+
+
+def prefixes(key: str) -> list[str]:
+    """Return the prefixes by which keys are grouped: "", "user/" and "user/7/" for "user/7/cart"."""
+    return ["", *(key[: found.start()] for found in _PREFIX_END.finditer(key))]
 
 
 def _sums[Name](pairs: Iterable[tuple[Name, float]]) -> dict[Name, float]:

@@ -25,13 +25,13 @@ def screen(report: Report, columns: int | None = None, lines: int | None = None)
 
 
 def _text(report: Report, columns: int | None) -> output.SafeText:
-    period = f"from {_local(report['since'])} to {_local(report['until'], '%H:%M:%S %Z')}"
+    period = describe_period(report)
     if not report["clients"]:
         return output.paragraphs([f"No calls are recorded {period}.", *_gaps(report)])
     parts = [f"Busiest clients {period}", _clients(report["clients"], columns)]
     if (others := report["others"])["clients"]:
         parts.append(
-            f"and {output.counted(others['clients'], 'other')}: {_rate(others['calls_per_s'])} calls/s,"
+            f"and {output.counted(others['clients'], 'other')}: {format_rate(others['calls_per_s'])} calls/s,"
             f" {output.size(others['bytes_per_s'])}/s, {output.counted(others['errors'], 'error')},"
             f" {output.counted(others['conflicts'], 'conflict')}"
         )
@@ -50,9 +50,9 @@ def _clients(clients: Sequence[Report], columns: int | None) -> output.SafeText:
     rows = [
         (
             _client(row),
-            _rate(row["load"]),
+            format_rate(row["load"]),
             *[_local(row["peak_at"], "%H:%M") if row["peak_at"] else "-"] * has_peaks,
-            _rate(row["calls_per_s"]),
+            format_rate(row["calls_per_s"]),
             output.size(row["bytes_per_s"]),
             f"{row['errors']:,}",
             f"{row['conflicts']:,}",
@@ -105,7 +105,8 @@ def _key(row: Report) -> str:
     return "-" if row["key"] is None else f"{row['key']}{'*' * row['is_prefix']}"
 
 
-def _rate(per_s: float) -> str:
+def format_rate(per_s: float) -> str:
+    """Format a rate, with a decimal only if it is small."""
     return f"{per_s:,.1f}" if per_s < 10 else f"{per_s:,.0f}"
 
 
@@ -122,9 +123,18 @@ def _legend(clients: Sequence[Report]) -> list[str]:
 
 def _gaps(report: Report) -> list[str]:
     """Return a line for each kind of call that the report lacks."""
+    own = f'Only the clients of user "{report["only_user"]}" are shown; an admin sees all.'
+    return [own] * bool(report["only_user"]) + missing_notes(report)
+
+
+def describe_period(report: Report) -> str:
+    """Return the time that a report covers, as in "from 16:37:00 to 16:38:00 UTC"."""
+    return f"from {_local(report['since'])} to {_local(report['until'], '%H:%M:%S %Z')}"
+
+
+def missing_notes(report: Report) -> list[str]:
+    """Return lines that name the nodes whose calls a report lacks."""
     lines = []
-    if report["only_user"]:
-        lines.append(f'Only the clients of user "{report["only_user"]}" are shown; an admin sees all.')
     alike: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for gap in report["missing"]:
         alike[_local(gap["before"]) if gap["before"] else "", gap["reason"]].append(gap["node"])

@@ -1,34 +1,81 @@
-"""`kvnode hot`: the most frequently requested keys, summed over all nodes."""
+"""`kvnode hot`: the most frequently requested keys, prefixes and hash tags, summed over all nodes."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 from collections.abc import Mapping, Sequence
+from datetime import datetime
+from functools import partial
 from typing import Any, Literal
 
 import click
 
 from kvclient.wire.status import NodeStatus
 from kvnode.tools.admin import output
+from kvnode.tools.admin.hot import SHARE_MIN, fetch
+from kvnode.tools.admin.top import Report
+from kvnode.tools.admin.top_screen import describe_period, format_rate, missing_notes
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
+from kvnode.tools.cli.period import note_widening, period_options, span_of
 from kvnode.tools.cli.status import fetch_status
 
 
-@command(short_help="Show the most requested keys.")
+@command(short_help="Show the most requested keys and prefixes.")
 @target_options
 @json_option
-@click.option("--limit", type=click.IntRange(1, 20), default=10, show_default=True, help="Maximum number of keys.")
-def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
+@period_options
+@click.option(
+    "--limit", type=click.IntRange(1, 20), default=10, show_default=True, help="Maximum number of rows in each table."
+)
+def hot(cluster: ClusterOptions, as_json: bool, since: datetime | None, until: datetime | None, limit: int) -> None:
     """Show the most requested keys of the last 5 to 10 seconds, and the nodes that served them.
 
-    Scans do not count for any key. `kvnode top` shows them, and the clients that cause the load.
+    With --since or --until, it covers any minutes of the last hour, and also shows the busiest prefixes. That finds a
+    tenant whose requests are spread over many keys. A key, prefix or tag needs 2% of the requests to be listed there.
 
-    If a store has hash tags, the command also shows the busiest tags. A scan counts for a tag only if its prefix has
-    the whole tag, and then once for each replica that takes part. The rates are estimates and cover only keys that you
-    may read. The exit code is 1 if no node replies.
+    Scans do not count for any key or prefix. `kvnode top` shows them, and the clients that cause the load.
+
+    If a store has hash tags, the command also shows the busiest tags. In the last seconds, a scan counts for a tag if
+    its prefix has the whole tag, once for each replica that takes part.
+
+    The rates and shares are estimates, and cover only keys that you may read. If no node replies, the exit code is 1,
+    or 4 with --since or --until.
     """
+    span = span_of(since, until)
+    if span is None:
+        _show_last_seconds(cluster, limit, as_json=as_json)
+        return
+    report = cluster.run(partial(fetch, span=span, limit=limit))
+    output.echo(output.as_json(report) if as_json else format_period(report))
+    if not as_json:
+        note_widening(since, until)
+
+
+def format_period(report: Report) -> str:
+    """Format the report of a period for the terminal."""
+    blocks = [f"Busiest keys {describe_period(report)}"]
+    for kind, field in (("prefix", "hot_prefixes"), ("tag", "hot_tags"), ("key", "hot")):
+        star = "*" if kind == "prefix" else ""
+        rows = [
+            (
+                each["store"],
+                each[kind] + star,
+                f"{each['share']:.0%}",
+                format_rate(each["per_s"]),
+                ", ".join(each["nodes"]),
+            )
+            for each in report[field]
+        ]
+        if rows:
+            blocks += [output.table(("store", kind, "share", "requests/s", "nodes"), rows), ""]
+    if not report["hot"]:
+        blocks.append(f"No single key that you may read had {SHARE_MIN:.0%} of the requests.")
+    return output.paragraphs([*blocks, *missing_notes(report), "The figures are estimates from samples."])
+
+
+def _show_last_seconds(cluster: ClusterOptions, limit: int, *, as_json: bool) -> None:
     from kvnode.tools.admin.probe import ProbeError
 
     nodes = asyncio.run(fetch_status(cluster.target)).nodes
@@ -42,7 +89,8 @@ def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
     if as_json:
         output.echo(json.dumps({"hot": keys, "hot_tags": tags, "not_counted": list(missing)}))
         return
-    output.echo(_table(keys, "key") if keys else "no hot keys in the last few seconds")
+    none = "no hot keys in the last few seconds; `kvnode hot --since 5m` looks further back, and shows prefixes too"
+    output.echo(_table(keys, "key") if keys else none)
     if tags:
         output.echo()
         output.echo(_table(tags, "tag"))

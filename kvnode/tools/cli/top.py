@@ -6,53 +6,31 @@ import asyncio
 import shutil
 import sys
 from contextlib import suppress
-from datetime import UTC, datetime, time, timedelta
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 import click
 
 from kvclient import NotConnected
-from kvclient.wire.top import HISTORY_MINUTES
 from kvnode.tools.admin import output
-from kvnode.tools.admin.top import CLIENTS_SHOWN, Span, fetch
+from kvnode.tools.admin.top import CLIENTS_SHOWN, fetch
 from kvnode.tools.admin.top_screen import screen
 from kvnode.tools.cli.base import command
-from kvnode.tools.cli.options import ClusterOptions, json_option, parse_time_option, target_options
+from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
+from kvnode.tools.cli.period import note_widening, period_options, span_of
 
 if TYPE_CHECKING:
     from kvclient import Kv
 
 REFRESH_S = 2.0
-_WIDENED = "The period is widened to whole minutes, because the nodes keep no finer records."
 _CLEAR = "\033[H\033[2J"
-_HISTORY = timedelta(minutes=HISTORY_MINUTES)
-
-
-def _time(context: click.Context, option: click.Parameter, text: str | None) -> datetime | None:
-    """Parse a time as the other commands do, or a local time of day, which is unambiguous within an hour."""
-    if text is not None and ":" in text:
-        with suppress(ValueError):
-            of_day = time.fromisoformat(text.zfill(len("09:00")))
-            now = datetime.now(UTC)
-            days = (now.date() + timedelta(days=shift) for shift in (-1, 0, 1))
-            return min((datetime.combine(day, of_day).astimezone(UTC) for day in days), key=lambda at: abs(at - now))
-    return parse_time_option(context, option, text)
 
 
 @command(short_help="Show the busiest clients, and the slowest and the largest calls.")
 @target_options
 @json_option
-@click.option(
-    "--since",
-    metavar="TIME",
-    callback=_time,
-    help="Begin at this time in the last hour, rounded down to a whole minute: 10m for 10 minutes ago, 14:05 in local"
-    " time, or 2030-12-31T14:05Z.",
-)
-@click.option(
-    "--until", metavar="TIME", callback=_time, help="End at this time, rounded up to a whole minute. Default: now."
-)
+@period_options
 @click.option(
     "--limit",
     type=click.IntRange(1, 100),
@@ -79,29 +57,15 @@ def top(
     You see no values, and only keys that you may read. Only an admin sees other users' clients. The exit code is 4 if
     no node lists its clients.
     """
-    span = _span(since, until)
+    span = span_of(since, until)
     if span is None and not as_json and output.is_terminal(sys.stdout):
         with suppress(KeyboardInterrupt):  # the normal way to end it
             cluster.run(partial(_refresh, limit=limit))
         return
     report = cluster.run(partial(fetch, span=span, limit=limit or CLIENTS_SHOWN))
     output.echo(output.as_json(report) if as_json else screen(report, _columns()))
-    if not as_json and any(at and (at.second or at.microsecond) for at in (since, until)):
-        output.echo(_WIDENED)
-
-
-def _span(since: datetime | None, until: datetime | None) -> Span | None:
-    if since is None and until is None:
-        return None
-    now = datetime.now(UTC)
-    if until is not None and until < now - _HISTORY:
-        raise click.UsageError("--until is over an hour ago, but the nodes remember only the last hour")
-    if since is not None and since > now:
-        raise click.UsageError("--since is in the future; pass a time in the last hour, such as 10m")
-    if since is not None and until is not None and since >= until:
-        raise click.UsageError("--since must be before --until, as in --since 10m --until 5m")
-    since_ms = int((since or now - _HISTORY).timestamp() * 1000)
-    return Span.covering(since_ms, None if until is None else int(until.timestamp() * 1000))
+    if not as_json:
+        note_widening(since, until)
 
 
 def _columns() -> int | None:

@@ -15,12 +15,14 @@ from kvclient.wire.values import NO_VERSION
 from kvnode.config import Limits
 from kvnode.core.acl import User, make_user
 from kvnode.core.client_load import CLIENTS_MAX, GROUPS_MAX, PROCESS, SAMPLES_MAX, Client, Sample, Tally, thin
+from kvnode.core.key_sample import KEYS_KEPT
 from kvnode.server import messages as m
 from kvnode.server.net.connection import SocketLink
 from kvnode.server.top.calls import NAME_BYTES_MAX
 from kvnode.server.top.history import MINUTE_CLIENTS_MAX, History
 from kvnode.server.top.recorder import METERS_PER_TICK, Recorder
 from kvnode.server.top.report import LISTED_MAX, report_clients
+from scripts.harness.simulator.mutants import top as mutants
 
 ADMIN = make_user("admin", [("admin", "", "")])
 SHOP = make_user("shop", [("write", "default", "cart/")])
@@ -236,6 +238,36 @@ def test_a_finished_minute_is_bounded_whatever_the_clients_are_called() -> None:
     (minute,) = history.between(MINUTE_MS, 2 * MINUTE_MS)
     assert len(minute.tallies) == MINUTE_CLIENTS_MAX + 2 * GROUPS_MAX + 1
     assert sum(tally.calls for tally in minute.tallies.values()) == 1000
+
+
+def test_a_user_gets_only_the_past_keys_that_it_may_read() -> None:
+    node = Node()
+    for name in (b"default\0cart/1", b"default\0salary/ada", b"other\0cart/2"):
+        node.recorder.history.keys.add(name, 5)
+    assert node.report(SHOP)["keys"] == [("default", "cart/1", False, 5)], "a key has leaked"
+    assert len(node.report(ADMIN)["keys"]) == 3
+
+
+@pytest.mark.patches
+def test_a_leak_of_past_keys_is_noticed(monkeypatch: Any) -> None:
+    mutants.past_keys_ignore_the_user(monkeypatch)
+    with pytest.raises(AssertionError, match="has leaked"):
+        test_a_user_gets_only_the_past_keys_that_it_may_read()
+
+
+def test_a_long_key_is_reported_by_its_start() -> None:
+    node = Node()
+    node.recorder.history.keys.add(f"store\0x{'é' * 500}".encode(), 5)
+    assert node.report()["keys"] == [("store", "x" + "é" * 76, True, 5)]
+
+
+def test_the_keys_of_an_hour_are_bounded() -> None:
+    history = History()
+    for minute in range(1, 70):
+        history.begin_slot(minute * MINUTE_MS)
+        for number in range(300):
+            history.keys.add(b"s\0%d" % number, 1)
+    assert [len(counts) for counts in history.keys_between(0, 1 << 60)] == [KEYS_KEPT] * HISTORY_MINUTES + [300]
 
 
 def test_the_history_covers_one_hour() -> None:
