@@ -39,7 +39,8 @@ def playground(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster
     ("method", "path"),
     [
         *(("GET", path) for path in ("/", "/live/events", "/live/explain", "/live/stores", "/live/keys", "/live/key")),
-        ("GET", "/live/top"),
+        *(("GET", path) for path in ("/live/top", "/live/download", "/live/versions")),
+        ("POST", "/live/get"),
         ("PUT", "/live/key"),
         ("DELETE", "/live/key"),
         ("POST", "/live/faults/heal"),
@@ -60,6 +61,13 @@ def test_nothing_is_served_without_the_token_or_to_other_sites(playground: RealC
         ("GET", "keys?store=secret", 400, "secret is not found"),
         ("GET", "keys?store=default&token=*", 400, "invalid page_token"),
         ("GET", "key?store=default&key=other||k", 400, "||"),
+        ("GET", "download?store=secret&key=k", 400, "secret is not found"),
+        ("GET", "download?store=default&key=other||k", 400, "||"),
+        ("GET", "download?store=default&key=absent", 404, "has this key"),
+        ("GET", "versions?store=default&key=other||k", 400, "||"),
+        ("POST", "get?store=default&key=other||k&at=n1", 400, "||"),
+        ("POST", "get?store=default&key=k&at=n9", 400, "not a replica"),
+        ("POST", "get?store=default&key=k&r=many", 400, "number of replicas"),
         ("DELETE", "key?store=default&key=k", 400, "needs the key's ETag"),
         ("DELETE", "key?store=default&key=k&etag=old", 409, "no longer exists"),
         ("PUT", "key?store=default&key=k&kind=text", 400, "needs the key's ETag"),
@@ -116,6 +124,8 @@ def test_the_page_has_the_permissions_of_the_gateways_user(tmp_path: Path, is_ad
         assert "kvnode gateway" in {row["program"] for row in clients}
         assert {row["key"] for row in clients} <= {"a", "r", "", None}, "keys must have the page's names"
         assert http.get("/live/explain?store=default&key=b").status_code == (200 if is_admin else 403)
+        for method, path in (("GET", "download"), ("GET", "versions"), ("POST", "get")):
+            assert (http.request(method, f"/live/{path}?store=default&key=b&at=n1").status_code == 403) is not is_admin
         assert http.get("/live/keys?store=default&prefix=a").status_code == 200
         assert http.get("/live/keys?store=default").status_code == (200 if is_admin else 403)
         assert http.delete("/live/key?store=default&key=b&etag=old").status_code == (409 if is_admin else 403)

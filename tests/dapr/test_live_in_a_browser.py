@@ -8,26 +8,31 @@ import os
 import re
 import shutil
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 import pytest
 import pytest_asyncio
 from support.live_pages import TOKEN, caller, proxied, read_state
 from support.real_clusters import RealCluster
+from support.reverse_proxy import reverse_proxy
 
 import kvclient
+import kvclient.sync
 from kvclient.internal import program_named
 from kvnode import config as configuration
 from kvnode.config.security import Rule, SecurityConfig, UserConfig
 from kvnode.local import daemon, plan, statefile
+from kvnode.tools.admin.replica_versions import CATCH_UP_S
 from kvnode.util.sanitize import sanitize_line
 
 with suppress(ImportError):  # The `browser` fixture skips the tests that need Playwright.
-    from playwright.async_api import Browser, Dialog, Page, Request, Route, async_playwright, expect
+    from playwright.async_api import Browser, Dialog, Locator, Page, Request, Route, async_playwright, expect
 
 pytestmark = [pytest.mark.extras, pytest.mark.asyncio(loop_scope="module")]
 
@@ -51,6 +56,24 @@ async def browser() -> AsyncIterator[Browser]:
 def playground(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
     with proxied(tmp_path_factory.mktemp("live"), 3) as running:
         yield running
+
+
+@pytest.fixture(scope="module")
+def lagging(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+    """A cluster without background repair, whose n3 has missed the last write of each key."""
+    stores = {"default": configuration.StoreConfig(), "dynamo": configuration.StoreConfig(w=1, r=3)}
+    with proxied(tmp_path_factory.mktemp("lagging"), 3, "--hold-repair", stores=stores) as cluster:
+        with kvclient.sync.connect(cluster.addresses, timeout=30) as kv:
+
+            def write(value: str, w: int) -> None:
+                kv.put_many({"app||chosen": value, "app||large": value * 20_000}, w=w, raise_errors=True)
+                kv.store("dynamo").put("app||tea", value, w=w)
+
+            write("assam", w=3)
+            cluster.control("kill", "n3")
+            write("sencha", w=2)
+            cluster.control("restart", "n3")
+        yield cluster
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -113,6 +136,20 @@ async def reading(kv: kvclient.Kv, key: str) -> AsyncIterator[None]:
         task.cancel()
 
 
+async def edited_states(tab: Page, cluster: RealCluster) -> Callable[..., None]:
+    """Send the tab one state of the cluster over and over. The returned function replaces fields of that state."""
+    with caller(cluster) as http:
+        state = read_state(http)
+
+    async def send(route: Route) -> None:
+        await route.fulfill(
+            body=f"retry: 100\nevent: state\ndata: {json.dumps(state)}\n\n", content_type="text/event-stream"
+        )
+
+    await tab.route("**/live/events?*", send)
+    return state.update
+
+
 async def move_clock(page: Page, seconds: float) -> None:
     """Put the page's clock ahead of the real one, without firing its timers."""
     await page.clock.set_system_time(time.time() + seconds)
@@ -173,9 +210,9 @@ async def test_keys_can_be_found_edited_and_deleted_by_their_etags(page: Page, p
         await kv.put(name, "concurrent")
         await save("[2]", "has changed")
         await expect(value).to_have_value("[2]")
+        page.on("dialog", lambda dialog: dialog.accept())
         await page.get_by_role("button", name="Reload").click()
         await expect(value).to_have_value('"concurrent"')
-        page.once("dialog", lambda dialog: asyncio.ensure_future(dialog.accept()))
         async with page.expect_event("dialog") as asked:
             await page.get_by_role("button", name="Delete").click()
         assert re.search(r"of the cluster \S+ at \S+:\d+\?$", (await asked.value).message)
@@ -288,26 +325,181 @@ async def test_faults_can_be_injected_and_removed_by_keyboard(page: Page, playgr
     await expect(headline).to_have_text("Healthy")
 
 
-async def test_the_first_screen_shows_a_stale_replica_until_a_read_repairs_it(tab: Page, tmp_path: Path) -> None:
-    stores = {"default": configuration.StoreConfig(replicas=2, w=1, r=2)}
-    with proxied(tmp_path, 2, "--hold-repair", stores=stores) as cluster:
-        async with kvclient.connect(cluster.addresses, timeout=30) as kv:
-            await kv.put("app||tea", "assam", w=2)
-            cluster.control("kill", "n2")
-            await kv.put("app||tea", "sencha")
-            cluster.control("restart", "n2")
-            await tab.goto(f"{cluster.config.gateway.url}/#store=default&key=tea")
-            row = tab.locator("#copies tr", has_text="n2")
-            for _ in range(2):  # the second visit would show a repair by the first
-                await tab.reload()
-                await expect(tab.locator("#value")).to_have_value('"sencha"')
-                await expect(tab.locator("#keys")).to_contain_text("sencha")
-                await expect(row.locator("td")).to_have_text(["n2", "stale", ANY_TEXT, '"assam"'])
-            await expect(tab.locator("#sizes b")).to_have_text(["N=2", "W=1", "R=2"])
-            for part in (tab.locator("#sizes"), row):
-                await expect(part).to_be_in_viewport(ratio=1)
-            await kv.get("app||tea")
-            await expect(row.locator("td")).to_have_text(["n2", "current", ANY_TEXT, '"sencha"'])
+def cells(page: Page, node: str) -> Locator:
+    """Return the cells of a replica's row: its name, state, version and value."""
+    return page.locator("#copies tr", has_text=node).locator("td")
+
+
+async def test_the_first_screen_shows_a_stale_replica_until_a_read_repairs_it(tab: Page, lagging: RealCluster) -> None:
+    await tab.goto(f"{lagging.config.gateway.url}/#store=dynamo&key=tea")
+    for _ in range(2):  # the second visit would show a repair by the first
+        await tab.reload()
+        await expect(tab.locator("#value")).to_have_value('"sencha"')
+        await expect(tab.locator("#keys")).to_contain_text("sencha")
+        await expect(cells(tab, "n3")).to_have_text(["n3", "stale", ANY_TEXT, '"assam"'])
+    await expect(tab.locator("#sizes b")).to_have_text(["N=3", "W=1", "R=3"])
+    for part in (tab.locator("#sizes"), tab.locator("#copies table")):
+        await expect(part).to_be_in_viewport(ratio=1)
+    async with kvclient.connect(lagging.addresses, timeout=30) as kv:
+        await kv.store("dynamo").get("app||tea")
+    await expect(cells(tab, "n3")).to_have_text(["n3", "current", ANY_TEXT, '"sencha"'])
+
+
+async def test_a_stale_read_and_its_repair_can_be_chosen_although_reads_are_strong(
+    tab: Page, lagging: RealCluster
+) -> None:
+    async def get(level: str, result: str) -> None:
+        await tab.get_by_label("Kind of read").select_option(label=level)
+        await tab.get_by_role("button", name="Get").click()
+        await expect(tab.locator("#got")).to_contain_text(f"get ({level}) returned {result}")
+
+    await tab.goto(f"{lagging.config.gateway.url}/#store=default&key=chosen")
+    await expect(tab.locator("#copies")).to_contain_text("get (strong)")
+    await get("R=1, from n1", '"sencha"')
+    await get("R=1, from n3", '"assam"')
+    await expect(cells(tab, "n3")).to_have_text(["n3", "stale", ANY_TEXT, '"assam"'])
+    await get("R=3", '"sencha"')
+    await expect(cells(tab, "n3")).to_have_text(["n3", "current", ANY_TEXT, '"sencha"'])
+    await get("R=1, from n3", '"sencha"')
+    await get("strong", '"sencha"')
+
+
+async def test_the_cards_follow_a_large_key_without_polling_its_value(tab: Page, lagging: RealCluster) -> None:
+    value, paths = tab.locator("#value"), list[str]()
+    await tab.goto(f"{lagging.config.gateway.url}/#store=default&prefix=large&key=large")
+    await expect(cells(tab, "n3").nth(1)).to_have_text("stale")
+    async with kvclient.connect(lagging.addresses, timeout=30) as kv:
+        await kv.get("app||large", r=3)
+        await expect(tab.locator("#copies .state")).to_have_text(["current"] * 3, timeout=25_000)
+        await kv.put("app||large", b"oolong" * 20_000)
+        await expect(cells(tab, "n3").last).to_contain_text("oolong", timeout=25_000)
+        await expect(value).to_have_value(re.compile("^oolong"))
+        await expect(tab.locator("#keys")).to_contain_text("oolong")
+
+        await expect(tab.locator("#replicas-origin")).to_contain_text("3 of 3 confirmed these versions")
+        tab.on("request", lambda request: paths.append(urlsplit(request.url).path))
+        for _ in range(2):  # a second check would come after any read that the first has caused
+            async with tab.expect_response("**/live/versions?*"):
+                await kv.put("other||k", 1)
+        assert not {"/live/explain", "/live/key"} & set(paths)
+
+        await kv.delete("app||large")
+        await expect(cells(tab, "n3").last).to_have_text(re.compile("deleted|absent"))
+        await expect(tab.locator("#key-note")).to_have_text("This key does not exist.")
+
+
+async def test_a_value_in_use_stays_but_is_marked_as_outdated(page: Page, playground: RealCluster) -> None:
+    value, outdated = page.locator("#value"), page.locator("#outdated")
+    await put(playground, {"in use": 1})
+    await search(page, "in use", "Open")
+    await expect(value).to_have_value("1")
+    await value.focus()
+    await put(playground, {"in use": 2})
+    await expect(outdated).to_be_visible()
+    await expect(value).to_have_value("1")
+    await value.blur()
+    await expect(value).to_have_value("2")
+    await expect(outdated).to_be_hidden()
+
+
+async def test_a_loop_of_puts_is_a_write_in_progress_and_makes_no_replica_stale(
+    page: Page, playground: RealCluster
+) -> None:
+    states, longest_s = Counter[str](), 0.0
+
+    async def write(kv: kvclient.Kv) -> None:
+        nonlocal longest_s
+        for number in count():
+            began_s = time.monotonic()
+            await kv.put("app||busy", number, consistency="strong", w=3)
+            longest_s = max(longest_s, time.monotonic() - began_s)
+
+    async with kvclient.connect(playground.addresses, timeout=30) as kv, asyncio.timeout(60):
+        await kv.put("app||busy", 0, w=3)
+        await search(page, "busy", "Open")
+        writer = asyncio.create_task(write(kv))
+        while states.total() < 30 or not states["writing"]:
+            await page.get_by_role("button", name="Reload").click()
+            await expect(page.locator("#copies .state")).to_have_count(3)
+            async with page.expect_response("**/live/explain?*") as answer:
+                await page.get_by_role("button", name="Reload").click()
+            states.update(row[1] for row in (await (await answer.value).json())["rows"])
+        await expect(page.locator("#copies")).to_contain_text("a write in progress")
+        writer.cancel()
+    assert not states["stale"] or longest_s > CATCH_UP_S / 2, "each put has reached all replicas quickly"
+    await expect(page.locator("#copies .state")).to_have_text(["current"] * 3)
+
+
+async def test_hot_keys_keep_their_order_under_the_focus_but_not_their_rates(
+    tab: Page, playground: RealCluster
+) -> None:
+    rows = tab.locator("#hot button")
+    edit = await edited_states(tab, playground)
+
+    def hot(**rates: int) -> list[dict[str, Any]]:
+        return [{"store": "default", "key": key, "per_s": per_s} for key, per_s in rates.items()]
+
+    edit(hot=hot(tea=90, milk=20))
+    await tab.goto(playground.config.gateway.url)
+    await expect(rows.locator("b")).to_have_text(["90", "20"])
+    await rows.first.focus()
+    await tab.keyboard.press("Tab")
+    edit(hot=hot(rum=70, milk=50))
+    await expect(rows).to_have_text(["teadefaultnot hot", "milkdefault50", "rumdefault70"])
+    await expect(rows.nth(1)).to_be_focused()
+    await rows.nth(1).blur()
+    await expect(rows).to_have_text(["rumdefault70", "milkdefault50"])
+
+
+@pytest.mark.parametrize(
+    ("key", "stored", "name"),
+    [
+        ("../blob.exe", bytes(range(256)) * 4, "_blob_exe.bin"),
+        ('page"\n.html', MARKUP.encode() * 40_000, "page_html.txt"),
+    ],
+    ids=["binary", "text"],
+)
+async def test_a_whole_value_is_saved_as_a_file_and_never_rendered(
+    page: Page, playground: RealCluster, key: str, stored: bytes, name: str
+) -> None:
+    await put(playground, {key: stored})
+    await page.goto(f"{playground.config.gateway.url}/#{urlencode({'store': 'default', 'key': key})}")
+    link = page.get_by_role("link", name="Download")
+    async with page.expect_download() as clicked:
+        await link.click()
+    async with page.expect_download() as visited:  # as if someone had sent the link
+        await link.evaluate("link => { location.href = link.href }")
+    for download in (await clicked.value, await visited.value):
+        assert (download.suggested_filename, (await download.path()).read_bytes()) == (name, stored)
+    await expect(page.locator("#headline")).to_be_visible()
+
+
+async def test_the_page_works_behind_a_token_and_a_reverse_proxy(
+    browser: Browser, tab: Page, playground: RealCluster
+) -> None:
+    await put(playground, {"proxied": 1})
+    async with reverse_proxy(playground.config.gateway.url, keeps_host=True) as url:
+        async with await browser.new_context(http_credentials={"username": "a", "password": "guess"}) as stranger:
+            assert (await stranger.request.get(url)).status == 401
+        await tab.goto(f"{url}#store=default&prefix=proxied&key=proxied")
+        await expect(tab.locator("#headline")).to_have_text("Healthy")
+        await expect(tab.locator("#copies .state")).to_have_text(["current"] * 3)
+        async with tab.expect_download() as download:
+            await tab.get_by_role("link", name="Download").click()
+        assert (await (await download.value).path()).read_bytes() == b"1"
+        await tab.locator("#value").fill("2")
+        await tab.get_by_role("button", name="Save").click()
+        await expect(tab.locator("#key-note")).to_have_text("Saved.")
+        await tab.close()
+
+
+async def test_the_page_says_why_it_does_not_start_behind_a_proxy_that_hides_its_host(
+    tab: Page, playground: RealCluster
+) -> None:
+    async with reverse_proxy(playground.config.gateway.url, keeps_host=False) as url:
+        await tab.goto(url)
+        await expect(tab.get_by_text("[gateway] allowed_hosts")).to_be_visible()
+        await tab.close()
 
 
 async def test_a_short_list_follows_writes_that_keep_the_number_of_keys(tab: Page, tmp_path: Path) -> None:
@@ -347,6 +539,7 @@ async def test_the_cards_name_a_node_with_hints_that_is_down_and_recover_from_a_
     await put(playground, {"missed": "tea"}, w=2)
     await expect(page.locator("#repair-notes")).to_contain_text("queued for n3")
     await control(playground, "kill", "n1", "n2")
+    await expect(page.locator("#rate-now")).to_have_text("\N{EN DASH}")  # no node can say that there are no requests
     await control(playground, "restart", "n3")
     await expect(page.locator("#repair-notes")).to_contain_text("The hints and repairs of n1, n2 are missing")
     await expect(hints).to_have_text("≥ 0")
@@ -386,13 +579,37 @@ async def test_the_page_reports_a_lost_gateway_and_its_cards_recover(page: Page,
 
 async def test_the_headline_says_that_a_node_is_catching_up(tab: Page, playground: RealCluster) -> None:
     """A real node catches up too soon to be seen, so the page gets an edited state."""
-    with caller(playground) as http:
-        state = read_state(http) | {"well": "", "problems": ["n3 is catching up"], "is_only_catching_up": True}
-    stream = f"event: state\ndata: {json.dumps(state)}\n\n"
-    await tab.route("**/live/events?*", lambda route: route.fulfill(body=stream, content_type="text/event-stream"))
+    edit = await edited_states(tab, playground)
+    edit(well="", problems=["n3 is catching up"], is_only_catching_up=True)
     await tab.goto(playground.config.gateway.url)
     await expect(tab.locator("#status")).to_contain_text(re.compile(r"Catching up\s+n3 is catching up"))
     await expect(tab.locator("#nodes")).to_contain_text("p99, last 10 s")
+
+
+async def test_a_card_does_not_pass_off_old_figures_as_those_of_the_last_update(
+    tab: Page, playground: RealCluster
+) -> None:
+    edit = await edited_states(tab, playground)
+    edit(usage={"stores": [], "note": "", "missing": ["n2"]})
+    await tab.goto(playground.config.gateway.url)
+    await expect(tab.locator("#usage-origin")).to_have_text("2 of 3 nodes answered just now; n2 is missing")
+    edit(usage=None, epoch=99, point=[time.time() + 100, 7, 1, 0])
+    await expect(tab.locator("#ring-summary")).to_contain_text("outdated, the nodes have epoch 99")
+    await expect(tab.locator("#rate polyline")).to_have_count(2)  # nothing is known of the time between the points
+    await move_clock(tab, 600)
+    await expect(tab.locator("#usage-origin")).to_contain_text("10 min ago")
+    await expect(tab.locator("#nodes-card .origin")).to_contain_text("just now")
+
+
+async def test_a_tab_that_was_hidden_is_not_healthy_until_its_next_update(page: Page) -> None:
+    show = """(hidden) => {
+        Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
+        document.dispatchEvent(new Event("visibilitychange"));
+        return [document.getElementById("headline").textContent, document.querySelector("main").className];
+    }"""
+    await page.evaluate(show, True)
+    assert await page.evaluate(show, False) == ["Connecting", "stale"]
+    await expect(page.locator("#headline")).to_have_text("Healthy")
 
 
 # -- clients
@@ -454,7 +671,7 @@ async def test_a_ttl_counts_down_until_the_key_has_expired(page: Page, playgroun
 async def test_new_stores_and_keys_appear_and_a_long_list_offers_to_read_again(tab: Page, tmp_path: Path) -> None:
     config = plan.on_free_ports(configuration.local(1, tmp_path / "cluster"))
     rows, note = tab.locator("#keys tbody button"), tab.locator("#keys-note")
-    count = tab.locator("#usage tr", has_text="default").locator("td").nth(1)
+    keys = tab.locator("#usage tr", has_text="default").locator("td").nth(1)
     with daemon.cluster(config, with_gateway=True):
         async with kvclient.connect(config.nodes[0].address, timeout=30) as kv:
             await tab.goto(config.gateway.url)
@@ -463,14 +680,17 @@ async def test_new_stores_and_keys_appear_and_a_long_list_offers_to_read_again(t
             await kv.put_many({f"k{number:02}": number for number in range(30)})
             await kv.store("later").put("k", 1)
             await expect(tab.locator("#store")).to_contain_text("later")
-            await expect(count).to_have_text("30")
+            await expect(keys).to_have_text("30")
             await expect(rows).to_have_count(20)
             await kv.put("a", 1)
-            await expect(count).to_have_text("31")  # a later count would outdate the refreshed list again
-            await expect(note).to_have_text("Page 1. The number of keys has changed.")
+            await expect(keys).to_have_text("31")  # a later count would outdate the refreshed list again
+            await expect(note).to_have_text("Page 1, and more follow. The number of keys has changed.")
             await tab.get_by_role("button", name="Refresh").click()
             await expect(rows.first).to_have_text("a")
-            await expect(note).to_have_text("Page 1.")
+            await expect(note).to_have_text("Page 1, and more follow.")
+            await expect(tab.locator("#keys-origin")).to_contain_text("refresh to see later writes")
+            await expect(tab.locator("#usage tr", has_text="later").locator("td").last).to_have_text("\N{EN DASH}")
+            await expect(tab.locator("#usage-note")).to_contain_text("add a table [stores.NAME]")
 
 
 # -- moving about
@@ -483,6 +703,7 @@ async def test_a_page_of_the_list_begins_at_its_top_and_survives_back_and_reload
     await put(playground, {f"paged/{number:02}": number for number in range(40)} | {"paged/last/k": 1})
     await search(page, "paged/")
     await expect(rows.last).to_have_text("19")
+    await page.set_viewport_size({"width": 1280, "height": 400})
     await rows.last.scroll_into_view_if_needed()
     await expect(rows.first).not_to_be_in_viewport()
     await page.get_by_role("button", name="Next").click()
@@ -500,9 +721,46 @@ async def test_a_page_of_the_list_begins_at_its_top_and_survives_back_and_reload
     await expect(rows.first).to_have_text("20")
 
 
+async def test_every_row_of_a_page_shows_before_the_button_for_the_next(page: Page, playground: RealCluster) -> None:
+    rows = page.locator("#keys tbody tr")
+    await put(playground, {f"many/{number:03}": number for number in range(138)})
+    await page.set_viewport_size({"width": 1280, "height": 800})
+    await search(page, "many/")
+    await expect(page.locator("#keys-note")).to_contain_text("Page 1, and more follow.")
+    await expect(rows).to_have_count(20)
+    await page.get_by_role("button", name="Next").evaluate("button => button.scrollIntoView(false)")
+    for row in (rows.first, rows.last):
+        await expect(row).to_be_in_viewport(ratio=0.9)
+
+
+async def test_another_store_is_listed_whole_and_the_open_key_survives_a_search_and_a_reload(
+    page: Page, playground: RealCluster
+) -> None:
+    rows = page.locator("#keys tbody button")
+    await put(playground, {"tea": "open"})
+    async with kvclient.connect(playground.addresses, timeout=30) as kv:
+        await kv.store("counters").incr("app||visits")
+
+    async def reload(listed: str) -> None:
+        await expect(rows).to_have_text([listed])
+        await page.reload()
+        await expect(rows).to_have_text([listed])
+        await expect(page.locator("#value")).to_have_value('"open"')
+
+    await put(playground, {"else": 1})
+    await search(page, "tea", "Open")
+    await search(page, "else")
+    await reload("else")
+    await page.get_by_label("Store", exact=True).select_option("counters")
+    await expect(page.get_by_label("Prefix or key")).to_have_value("")
+    await reload("visits")
+    await page.locator("#path a").click()  # its address has no key
+    await reload("visits")
+
+
 async def test_an_edit_is_discarded_only_after_a_question(page: Page, playground: RealCluster) -> None:
     value, rows = page.locator("#value"), page.locator("#keys tbody button")
-    questions, answers = list[str](), [False, False, False, True]
+    questions, answers = list[str](), [False, False, False, False, True]
 
     async def answer(dialog: Dialog) -> None:
         questions.append(dialog.message)
@@ -518,13 +776,14 @@ async def test_an_edit_is_discarded_only_after_a_question(page: Page, playground
     await value.fill("3")
     await rows.last.click()
     await page.get_by_role("button", name="New key").click()
+    await page.get_by_role("button", name="Reload").click()
     async with page.expect_event("dialog"):
         await page.evaluate("history.back()")
     await expect(page).to_have_url(re.compile("key=edited%2Fa$"))
     await expect(value).to_have_value("3")
     await rows.last.click()
     await expect(value).to_have_value("2")
-    assert questions == ["Discard your unsaved changes to edited/a?"] * 4
+    assert questions == ["Discard your unsaved changes to edited/a?"] * 5
 
 
 @pytest.mark.parametrize("button", ["Save", "Create"])

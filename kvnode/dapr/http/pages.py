@@ -111,6 +111,9 @@ def _live_routes(dashboard: Dashboard) -> list[Route]:
         Route("/live/key", dashboard.browser.read),
         Route("/live/key", dashboard.browser.write, methods=["PUT"]),
         Route("/live/key", dashboard.browser.delete, methods=["DELETE"]),
+        Route("/live/download", dashboard.browser.download),
+        Route("/live/versions", dashboard.browser.versions),
+        Route("/live/get", dashboard.browser.get, methods=["POST"]),  # it may repair a replica
         Route("/live/faults/{what}", dashboard.inject_fault, methods=["POST"]),
     ]
 

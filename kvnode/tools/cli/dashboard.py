@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import os
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict
 from typing import cast
 
@@ -21,7 +21,7 @@ from kvnode.config import Config, is_loopback
 from kvnode.faults import partition
 from kvnode.local import statefile
 from kvnode.tools.admin import diagnosis, probe, store_summary, survival, top
-from kvnode.tools.admin.replica_versions import ReplicaVersions
+from kvnode.tools.admin.replica_versions import observe
 from kvnode.tools.admin.top import Rename
 from kvnode.tools.cli import explain, status
 from kvnode.tools.cli.status import Stats
@@ -101,6 +101,7 @@ class DashboardBackend:
                 | {"degraded": causes.get(node["node"], ""), "zone": table.zones.get(node["node"], "") if table else ""}
                 for node in statuses
             ],
+            "epoch": max((node.get("epoch", 0) for node in statuses), default=0),
             "healing": [
                 *change,
                 *(line for node in statuses for line in status.hint_lines(node)),
@@ -110,15 +111,17 @@ class DashboardBackend:
             "has_faults": self._allows_faults(state) and bool(self._is_admin),
         }
 
-    def explain(self, stats: Stats) -> Stats:
+    async def explain(self, look: Callable[[], Awaitable[Stats]]) -> Stats:
         """Return the output of `kvnode explain` as a title, table rows and notes, with the newest ETag."""
-        replicas = stats["replicas"]
+        stats, versions = await observe(look)
         return {
             "headers": explain.HEADERS,
-            "etag": ReplicaVersions(replicas).newest_etag,
-            "replied": sum("error" not in replica for replica in replicas),
-            "replicas": len(replicas),
-            **explain.build_parts(stats)._asdict(),
+            "etag": versions.newest_etag,
+            "bytes": versions.value_bytes,
+            "is_writing": bool(versions.nodes("writing")),
+            "replied": len(stats["replicas"]) - len(versions.nodes("down")),
+            "replicas": len(stats["replicas"]),
+            **explain.build_parts(stats, versions)._asdict(),
         }
 
     async def top(self, kv: kvclient.Kv, shown_as: Rename) -> Stats:

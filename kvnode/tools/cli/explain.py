@@ -12,12 +12,10 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from kvnode.tools.admin.output import as_json, paragraphs, table
-from kvnode.tools.admin.replica_versions import ReplicaVersions, format_time, operations
+from kvnode.tools.admin.replica_versions import BALLOT, ReplicaVersions, ballot_order, format_time, operations
 from kvnode.util.sanitize import sanitize_line
 
 HEADERS = ("replica", "state", "version", "value")
-_BALLOT = re.compile(r"(up to )?(\d+)\.(\d+)(?:@([0-9a-f]{16})/(\d+)#(\d+))?")
-"""Matches a ballot as formatted by `kvnode.core.model.version`."""
 _VERSION = re.compile(r"(no strong change|\S+) \+ (\d+)\.\d+@.*")
 _ESCAPED_BYTE = re.compile(r"\\x[0-9a-f]{2}|\\u00[0189][0-9a-f]")
 """Matches a byte that is not UTF-8, or a control character, after escaping."""
@@ -37,16 +35,19 @@ class Parts(NamedTuple):
     """The state of Paxos and of a CRDT, if the key has any."""
 
 
-def format_explanation(stats: Stats) -> str:
+def format_explanation(stats: Stats, versions: ReplicaVersions) -> str:
     """Format the result of `Store.explain` for the terminal."""
-    title, rows, notes, details = build_parts(stats)
+    title, rows, notes, details = build_parts(stats, versions)
     return paragraphs((title, table(HEADERS, rows), *notes, *(("", *details) if details else ())))
 
 
-def build_parts(stats: Stats) -> Parts:
-    """Convert the result of `Store.explain` to a title, table rows and notes."""
+def build_parts(stats: Stats, versions: ReplicaVersions | None = None) -> Parts:
+    """Convert the result of `Store.explain` to a title, table rows and notes.
+
+    `versions` comes from `observe`. Without it, a replica that a write has yet to reach counts as stale.
+    """
+    versions = versions or ReplicaVersions(stats["replicas"])
     names = _BallotNames(stats)
-    versions = ReplicaVersions(stats["replicas"])
     first, *others = (replica["node"] for replica in stats["replicas"])
     is_strong = stats["default_read"] is None
     read = f"get (strong): {_strong(stats, names)}" if is_strong else _eventual(stats, versions)
@@ -68,17 +69,17 @@ class _BallotNames:
 
     def __init__(self, stats: Stats) -> None:
         self._nodes = {number: name for name, number in (stats.get("node_ids") or {}).items()}
-        found = {match[0]: _order(match) for text in _ballots_in(stats) for match in _BALLOT.finditer(text)}
+        found = {match[0]: ballot_order(match[0]) for text in _ballots_in(stats) for match in BALLOT.finditer(text)}
         self._short = {ballot: f"b{at}" for at, ballot in enumerate(sorted(found, key=found.__getitem__), 1)}
 
     def shorten(self, text: str) -> str:
         """Return `text` with each ballot replaced by its short name."""
-        return _BALLOT.sub(lambda match: self._short.get(match[0], match[0]), text)
+        return BALLOT.sub(lambda match: self._short.get(match[0], match[0]), text)
 
     def legend(self) -> Iterator[str]:
         """Yield one line per short name, with the ballot's proposer and timestamp, which later rounds may reuse."""
         for ballot, short in self._short.items():
-            match = _BALLOT.fullmatch(ballot)
+            match = BALLOT.fullmatch(ballot)
             assert match is not None
             at = format_time(int(match[2]))
             if match[1]:
@@ -94,11 +95,6 @@ def _ballots_in(stats: Stats) -> Iterator[str]:
             yield (replica.get(what) or {}).get("ballot", "")
         based = _VERSION.fullmatch((replica.get("overlay") or {}).get("version", ""))
         yield based[1] if based else ""
-
-
-def _order(match: re.Match[str]) -> tuple[int, int, bool, str, int, int]:
-    prefix, at_ms, counter, node, start, number = match.groups()
-    return int(at_ms), int(counter), bool(prefix), node or "", int(start or 0), int(number or 0)
 
 
 def _row(replica: Stats, versions: ReplicaVersions) -> list[object]:
@@ -190,14 +186,17 @@ def _transactions(stats: Stats) -> Iterator[str]:
 
 
 def _agreement(stats: Stats, versions: ReplicaVersions) -> str:
-    nodes = sorted(replica["node"] for replica in stats["replicas"])
-    down, stale = ([node for node in nodes if versions.state(node) == state] for state in ("down", "stale"))
+    down, stale, writing = map(versions.nodes, ("down", "stale", "writing"))
     verdict = "agree on the value, but differ in their Paxos state" if stats["differ"] else "agree"
     if stale:
         verdict = f"differ: {', '.join(stale)} {'is' if len(stale) == 1 else 'are'} stale"
+    elif writing:
+        verdict = "have a write in progress"
+    if writing and versions.is_undecided:
+        verdict += "; a newer version is accepted but not committed, and the next strong call decides it"
     if not down:
         return f"the replicas {verdict}"
-    is_comparable = len(nodes) - len(down) > 1 and not versions.are_most_down
+    is_comparable = len(stats["replicas"]) - len(down) > 1 and not versions.are_most_down
     others = f"; the others {verdict}" if is_comparable else ", so a newer version may exist"
     return f"{', '.join(down)} did not reply{others}"
 

@@ -314,17 +314,22 @@ def count(prefix: str, cluster: ClusterOptions, match: str | None, complete: boo
 def explain(key: str, cluster: ClusterOptions, as_json: bool) -> None:
     """Show the version and value of KEY on each replica, and what `get` would return. No replica is repaired.
 
-    A replica is stale if another has a newer version. Otherwise it is current, or unknown while most replicas are down.
+    A replica is stale if it still lacks another's version after half a second, and "writing" while a write is in
+    progress. Otherwise it is current, or unknown while most replicas are down.
+
     A version is shown as the time of its write, in UTC. If the times do not show the order, the versions are also
     numbered, and #1 is the oldest.
 
     After a strong operation, the Paxos state follows. A committed value is known to be chosen, and an accepted one is
     not yet. Ballots order the rounds; b1 is the oldest one shown. A replica rejects those below its promised ballot.
     """
+    from kvnode.tools.admin.replica_versions import observe
     from kvnode.tools.cli.explain import format_explanation
 
-    stats = cluster.use(lambda store: store.explain(key))
-    output.echo(output.as_json(stats) if as_json else format_explanation(stats))
+    if as_json:
+        output.echo(output.as_json(cluster.use(lambda store: store.explain(key))))
+    else:
+        output.echo(format_explanation(*cluster.use(lambda store: observe(lambda: store.explain(key)))))
 
 
 @command(short_help="List the stores.")

@@ -22,10 +22,10 @@ export function noteNodes(nodes) {
 }
 
 /** Read from the gateway, and return the answer. A change of state during the read makes the answer overdue at once. */
-export async function ask(path, query) {
+export async function ask(path, query, method = "GET") {
   const askedAfter = changes;
   const at = Date.now();
-  const options = { signal: AbortSignal.timeout(READ_TIMEOUT_MS) };
+  const options = { method, signal: AbortSignal.timeout(READ_TIMEOUT_MS) };
   const reply = await request(path, query, options).then((response) => response.json()).catch((error) => ({ error }));
   return { ...reply, askedAfter, at };
 }

@@ -1,7 +1,7 @@
 // The card with the busiest clients, as in `kvnode top`. Clients choose their own names, so those are untrusted.
 
 import { ask, drawNodesOrigin, drawOrigin, isOverdue } from "./answers.js";
-import { $, exact, html, number, show, size } from "./common.js";
+import { $, clockTime, exact, html, number, show, size } from "./common.js";
 
 let latest, isPending;
 
@@ -33,7 +33,7 @@ function* notes({ clients, others, only_user, missing }) {
   if (others.clients) yield `And ${number(others.clients)} more: ${number(others.calls_per_s)} calls/s, ${size(others.bytes_per_s)}/s.`;
   if (only_user) yield `Only the clients of the gateway's user, ${only_user}, are shown. An admin sees all.`;
   for (const { node, before, reason } of missing) {
-    yield `Missing: ${before ? `calls before ${new Date(before).toLocaleTimeString()}` : "all calls"} on ${node} (${reason}).`;
+    yield `Missing: ${before ? `calls before ${clockTime(before)}` : "all calls"} on ${node} (${reason}).`;
   }
 }
 

@@ -8,7 +8,7 @@ export const url = (path, query) => new URL(`live/${path}?${new URLSearchParams(
 export const fragment = (place) => `#${new URLSearchParams(Object.entries(place).filter(([, value]) => value))}`;
 export const folderOf = (key) => key.match(/^.*(?:[/:]|\|\|)/s)?.[0] ?? "";
 
-const FOLLOWED_BYTES_MAX = 64 * 1024; // a larger value is not polled, because each query sends it between its replicas
+const FOLLOWED_BYTES_MAX = 64 * 1024; // only the version of a larger value is polled, because a query sends the value between its replicas
 export const isLarge = (item) => item?.bytes > FOLLOWED_BYTES_MAX;
 
 // The characters that kvnode.util.sanitize escapes in a line: they are invisible, or reorder the text around them.
@@ -49,6 +49,8 @@ export function showEach(list, items, make, update) {
 }
 
 export const number = (value) => value?.toLocaleString("en", { maximumFractionDigits: value < 1 ? 2 : value < 100 ? 1 : 0 }) ?? "–";
+
+export const clockTime = (at = Date.now()) => new Date(at).toLocaleTimeString();
 
 export function size(bytes) {
   if (bytes === null) return "–";

@@ -1,8 +1,9 @@
 // The card of the open key, in which its value is shown, edited, created and deleted. See key_browser.py.
+// The card follows the key's version, unless the user is in its fields, and then it says that it is outdated.
 // Reading again never replaces what the user has typed, and the card asks before another key replaces it.
 
 import { answered, ask, drawOrigin, isOverdue, secondsLeft } from "./answers.js";
-import { $, escaped, exact, fill, folderOf, fragment, html, isLarge, report, request, show, size } from "./common.js";
+import { $, escaped, exact, fill, folderOf, fragment, html, isLarge, report, request, show, size, url } from "./common.js";
 
 const INDENT_MAX = 20; // levels; without a limit, formatted text grows with the square of the depth
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\s*\]|\{\s*\}|[[\]{},:]|\s+/g;
@@ -10,7 +11,8 @@ const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\s*\]|\{\s*\}|[[\]{},:]|\s+/g;
 /**
  * The key in the editor: its `store`, and its `key` unless it is new. `shown` is the answer that the card shows, which
  * has an `etag` if the key exists. `latest` is the last answer, which may be an error or a version that is not shown.
- * `whyAbsent` is set if the card has seen the key expire, or has deleted it.
+ * `whyAbsent` is set if the card has seen the key expire, or has deleted it. `newest` is the last answer of the replicas'
+ * card, and `followedEtag` the last of its ETags for which the key was read again.
  */
 export let opened = null;
 /** What the rest of the page does when the card shows another answer, and when the user has changed the key. */
@@ -39,6 +41,7 @@ const hasCrlf = ({ kind, value }) => kind === "text" && value.includes("\r\n");
 const typedValue = () => (isJson() ? layOut($("value").value, false) : $("value").value);
 const isExpiring = () => opened.shown.ttl_s && secondsLeft(opened.shown.ttl_s, opened.shown.at) <= 1; // a TTL is rounded up
 const isEdited = () => !$("editor").hidden && (opened.isTtlEdited || typedValue() !== opened.uneditedValue);
+const isInUse = () => isEdited() || [$("value"), $("ttl")].includes(document.activeElement);
 
 /** Return whether the editor may be emptied. If it has an unsaved edit, the user decides. */
 export const mayLeave = () => !isEdited() || confirm(escaped(`Discard your unsaved changes to ${opened.key ?? "the new key"}?`));
@@ -50,7 +53,8 @@ function begin(store, key) {
   opened = { store, key, shown: {} };
   show($("open-key"), key ? exact(key) : "New key", html("small", {}, exact(store)));
   fill($("link"), { href: fragment({ store, prefix: folderOf(key ?? ""), key }) }).hidden = !key;
-  $("editor").hidden = $("outdated").hidden = true;
+  fill($("download"), { href: url("download", { store, key }) });
+  $("editor").hidden = $("outdated").hidden = $("download").hidden = true;
   report("key-note", "quiet", key ? "Reading…" : "");
   drawOrigin($("key-origin"));
   listeners.onShown();
@@ -83,14 +87,15 @@ function drawKeyOrigin() {
   const { at, replied, replicas } = opened.shown;
   const { error } = opened.latest;
   const origin = at && (replicas ? answered(replied, replicas, "replica") : "Changed here");
-  drawOrigin($("key-origin"), { origin, at, isPartial: error || replied < replicas, remark: error && `reading again failed: ${error.message}` });
+  const remark = error ? `reading again failed: ${error.message}` : opened.newest?.is_writing && "a write is in progress";
+  drawOrigin($("key-origin"), { origin, at, isPartial: error || replied < replicas, remark });
 }
 
 /** Show the value in `answer`, or the absence of the key. */
 function drawAnswer(answer, note) {
   opened.shown = answer;
   $("outdated").hidden = true;
-  $("editor").hidden = !answer.etag;
+  $("editor").hidden = $("download").hidden = !answer.etag;
   if (answer.etag) {
     opened.whyAbsent = "";
     drawEditor();
@@ -145,13 +150,31 @@ const isIdle = () => opened?.latest && !opened.isReading && !opened.isChanging;
 /** Read the open key again if the cluster has changed since its last answer. */
 export function refreshEditor() {
   if (isIdle() && isOverdue(opened.latest, { isLarge: isLarge(opened.shown) })) read();
+  else followNewest();
 }
 
-/** Note that the replicas of a key have the newest version `etag`. A value stays as it is, because the user may be reading it. */
-export function noteNewest(store, key, etag, { hasChanged }) {
-  if (store !== opened?.store || key !== opened.key || isExpiring()) return;
-  if (opened.shown.etag && etag) $("outdated").hidden = etag === opened.shown.etag;
-  else if (hasChanged && isIdle()) read();
+/** Note an answer of the replicas' card about a key. */
+export function noteNewest(store, key, answer) {
+  if (store !== opened?.store || key !== opened.key) return;
+  opened.newest = answer;
+  if (opened.latest) drawKeyOrigin();
+  followNewest();
+}
+
+/** Read the key if its replicas have another version. Once is enough, because a tombstone's ETag is never shown. */
+function followNewest() {
+  if (!isIdle() || !opened.newest || isExpiring()) return;
+  const { etag } = opened.newest;
+  if (etag === (opened.shown.etag ?? "")) {
+    $("outdated").hidden = true;
+    opened.followedEtag = etag;
+  } else if (etag !== opened.followedEtag) {
+    if (isInUse()) $("outdated").hidden = false;
+    else {
+      opened.followedEtag = etag;
+      read();
+    }
+  }
 }
 
 /** Show what remains of the TTL. At its end, read the key, because someone may have renewed it. */
@@ -195,7 +218,7 @@ async function change(method, query, body, done) {
     const typed = typedSince(sent);
     if (!etag) begin(store, key);
     // The reply to a write counts no replicas. It is overdue, so that the next update reads the key.
-    opened.latest = { ...item, at: Date.now() };
+    Object.assign(opened, { latest: { ...item, at: Date.now() }, newest: null });
     if (!item.etag) opened.whyAbsent = done;
     drawAnswer(opened.latest, done);
     if (item.etag) restoreEdit(typed, done);

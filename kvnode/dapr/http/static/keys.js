@@ -1,6 +1,6 @@
 // The key browser: a page of keys by prefix, from which the editor and the replicas' card get their key. See key_browser.py.
-// The URL's fragment names the store, the prefix and the open key, so links work. The history's state has the page of
-// the list, so the Back button and a reload return to it.
+// The URL's fragment names the store, the prefix and the open key, so links work. `key_store` names the key's store if the
+// list shows another. The history's state has the page of the list, so the Back button and a reload return to it.
 
 import { ask, drawOrigin, duration, isOverdue, secondsLeft } from "./answers.js";
 import { $, exact, fill, folderOf, fragment, html, isLarge, report, request, show, showEach, size } from "./common.js";
@@ -20,13 +20,19 @@ let usage = []; // of the largest stores, at the last update
 
 const abridged = (etag) => etag.replace(/A{12,}/, "…"); // a run of zeros would push the distinctive part out of view
 const reveal = (id) => $(id).scrollIntoView({ block: "nearest" });
-const keyCount = () => usage.find(({ store }) => store === listing.store)?.keys;
+const keyCount = () => usage.find(({ store, complete }) => store === listing.store && complete)?.keys;
 
 // -- the address
 
+/** Add the open key to a list's place, so that a reload keeps the key open. */
+function withOpenKey({ store, prefix }) {
+  return { store, prefix, key: opened?.key, key_store: opened?.key && opened.store !== store && opened.store };
+}
+
 /** Go to a store and prefix, and to the first page of their list. */
 function goToList(place) {
-  remember(place, [""], { isNew: fragment(place) !== location.hash });
+  const address = withOpenKey(place);
+  remember(address, [""], { isNew: fragment(address) !== location.hash });
   $("key").value = place.prefix;
   readStores();
   return turnTo({ ...place, tokens: [""] });
@@ -63,15 +69,14 @@ function followList({ store, prefix }) {
 
 /** Show what the address names, after a link, the Back button or a reload. An address without a key keeps the editor. */
 async function followAddress() {
-  const { store = stores[0], prefix = "", key } = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
+  const { store = stores[0], prefix = "", key, key_store = store } = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
   const listed = followList({ store, prefix });
-  if (key && (store !== opened?.store || key !== opened.key)) {
-    if (mayLeave()) read(store, key);
-    else remember({ store, prefix, key: store === opened.store && opened.key }, listing.tokens, { isNew: false });
-  }
+  const isOpening = key && (key_store !== opened?.store || key !== opened.key) && mayLeave();
+  if (isOpening) read(key_store, key);
+  else if (opened) remember(withOpenKey({ store, prefix }), listing.tokens, { isNew: false });
   if (!location.hash) return;
   await listed;
-  if (key) reveal("replicas-card");
+  if (isOpening) reveal("replicas-card");
   else focusList();
 }
 
@@ -105,18 +110,20 @@ export function refreshKeys(state) {
   if (!listing.store && stores.length) followAddress();
   drawSizes();
   const isDue = isQueryDue(state.nodes);
-  refreshReplicas({ isDue, isLarge: isLarge(opened?.shown) });
+  refreshReplicas({ isDue });
   refreshEditor();
   if (!listing.page) return;
   listing.keyCount ??= keyCount();
   drawListNote();
+  drawListOrigin(listing.page);
   if (isOverdue(listing.page, { isLarge: rows.some(isLarge) })) list(listing);
   else if (isDue || keyCount() !== countBefore) followWrites();
 }
 
+const isFollowed = () => Math.min(listing.keyCount, keyCount()) <= FOLLOWED_KEYS_MAX && !rows.some(isLarge);
+
 function followWrites() {
-  const isShort = Math.min(listing.keyCount, keyCount()) <= FOLLOWED_KEYS_MAX;
-  if (listing.page && isShort && !rows.some(isLarge)) list(listing);
+  if (listing.page && isFollowed()) list(listing);
 }
 
 /** Show what remains of each TTL. */
@@ -127,9 +134,9 @@ export function countDown() {
 
 /** Show the replicas of a key, and notice when its newest version changes. */
 function watch(store, key) {
-  return showReplicas(store, key, (etag, hasChanged) => {
+  return showReplicas(store, key, (answer, hasChanged) => {
     if (hasChanged) followWrites();
-    noteNewest(store, key, etag, { hasChanged });
+    noteNewest(store, key, answer);
   });
 }
 
@@ -163,7 +170,7 @@ function drawListNote() {
   const { prefix, tokens, page } = listing;
   const isAll = tokens.length === 1 && !page.token;
   const none = !isAll ? `Page ${tokens.length} is empty now.` : prefix ? "No key that you may read starts with this prefix." : "This store has no keys that you may read.";
-  const text = rows.length ? `Page ${tokens.length}.` : none;
+  const text = rows.length ? `Page ${tokens.length}${page.token ? ", and more follow" : ""}.` : none;
   if (page.error) report("keys-note", "bad", page.error.message);
   else if (listing.keyCount !== (keyCount() ?? listing.keyCount)) report("keys-note", "cause", `${text} The number of keys has changed.`);
   else report("keys-note", "quiet", text);
@@ -172,7 +179,7 @@ function drawListNote() {
 /** Say who gave the list. Its names come from one replica, because comparing several would repair a stale one. */
 function drawListOrigin({ error, replied, replicas, at }) {
   const origin = !error && `Names from 1 of ${replicas} replica${replicas === 1 ? "" : "s"}${replied ? ` and values from ${replied}` : ""},`;
-  drawOrigin($("keys-origin"), { origin, at, isPartial: replied && replied < replicas });
+  drawOrigin($("keys-origin"), { origin, at, isPartial: replied && replied < replicas, remark: !isFollowed() && "refresh to see later writes" });
 }
 
 function drawPath({ store, prefix }) {
@@ -202,7 +209,7 @@ async function list({ store, prefix, tokens }) {
   return true;
 }
 
-/** Show another page of the list, from its first row. */
+/** Show another page of the list. */
 async function turnTo(wanted) {
   const listed = list(wanted);
   $("earlier").onclick = $("later").onclick = null; // their tokens are those of the former page
@@ -210,22 +217,26 @@ async function turnTo(wanted) {
   offerStores([]);
   drawPath(wanted);
   drawSizes();
-  if (await listed) $("keys").parentElement.scrollTop = 0;
+  await listed;
 }
 
 async function turnPage(tokens, button) {
   remember(null, tokens, { isNew: false });
   await turnTo({ ...listing, tokens });
-  reveal("keys-card");
+  revealList();
   if (button.disabled) focusList(); // a disabled button loses the focus
 }
 
-function focusList() {
-  reveal("keys-card");
-  ($("keys").querySelector("button") ?? $("keys-note")).focus();
+/** Scroll to the top of the list, unless that is in view. A page of keys can be taller than the window. */
+function revealList() {
+  const { top } = $("keys-card").getBoundingClientRect();
+  if (top < 0 || top > innerHeight / 2) $("keys-card").scrollIntoView();
 }
 
-const search = () => goToList({ store: $("store").value, prefix: $("key").value });
+function focusList() {
+  revealList();
+  ($("keys").querySelector("button") ?? $("keys-note")).focus();
+}
 
 listeners.onShown = () => {
   const { store, key, shown } = opened;
@@ -237,15 +248,15 @@ listeners.onChanged = ({ isNew }) => {
   const { store, key } = opened;
   watch(store, key);
   if (!isNew) return;
-  remember({ store, prefix: listing.prefix, key }, listing.tokens, { isNew });
+  remember(withOpenKey(listing), listing.tokens, { isNew });
   list(listing);
 };
 addEventListener("popstate", () => stores.length && followAddress());
 $("search").onsubmit = (event) => {
   event.preventDefault();
-  search();
+  goToList({ store: $("store").value, prefix: $("key").value });
 };
-$("store").onchange = search;
+$("store").onchange = () => goToList({ store: $("store").value, prefix: "" });
 $("folders").onchange = () => {
   remember(null, [""], { isNew: false });
   turnTo({ ...listing, tokens: [""] });
@@ -256,5 +267,5 @@ $("refresh").onclick = () => {
   list(listing);
 };
 $("open").onclick = () => ($("key").value ? openKey($("store").value, $("key").value) : $("key").focus());
-$("reload").onclick = () => read(opened.store, opened.key);
+$("reload").onclick = () => mayLeave() && read(opened.store, opened.key);
 $("new").onclick = () => mayLeave() && newKey(listing.store, listing.prefix);

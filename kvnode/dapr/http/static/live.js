@@ -1,21 +1,24 @@
 // Renders the events from dashboard.py.
 // Buttons are updated in place, so that keyboard focus survives an update.
 
-import { drawAges, drawNodesOrigin, noteNodes } from "./answers.js";
+import { drawAges, drawNodesOrigin, drawOrigin, noteNodes } from "./answers.js";
 import { refreshClients } from "./clients.js";
-import { $, exact, fill, fragment, html, number, report, request, show, showEach, size, svg, url } from "./common.js";
+import { $, clockTime, exact, fill, fragment, html, number, report, request, show, showEach, size, svg, url } from "./common.js";
 import { countDown, openKey, refreshKeys } from "./keys.js";
 
 const HISTORY_MIN = 5;
 const RETRY_MS = 3000;
 const EVENT_TIMEOUT_MS = 10000;
+const GAP_S = 30; // a chart draws no line across a longer time without a point
 const NEARLY_FULL = 0.9;
 const EVENTS_SHOWN = 6;
+const HOT_ROWS_MAX = 16; // while the list keeps its order, it has old keys besides the gateway's eight
 const MESH_NODES_MAX = 12; // with more nodes, only broken links are drawn
 const LABELS = { kill: "Kill", restart: "Restart", pause: "Pause", resume: "Resume", cut: "Isolate", heal: "Heal" };
 
-let points = []; // [Unix seconds, requests per second, p99 in milliseconds or null, errors per second]
+let points = []; // [Unix seconds, requests per second, p99 in milliseconds, errors per second], null if unknown
 let events = []; // [Unix seconds, tone, description]
+let hotKeys = []; // in the order in which they are shown
 let source, timer;
 
 // -- formatting helpers
@@ -76,7 +79,7 @@ function* links(nodes, places) {
   }
 }
 
-function drawRing({ ring, nodes }) {
+function drawRing({ ring, nodes, epoch }) {
   const scale = Math.min(1, 8 / nodes.length);
   const places = nodes.map((_, at) => polar(nodes.length > 1 ? 146 - 36 * scale : 0, at / nodes.length));
   const label = (text, y, most) => svg("text", { y, "font-size": Math.min(most, 100 / text.length) }, text);
@@ -86,7 +89,8 @@ function drawRing({ ring, nodes }) {
     return svg("g", attributes, svg("circle", { r: 35 }), label(node.node, -1, 17), label(stateOf(node), 15, 12));
   });
   show($("ring"), ...(ring ? arcs(ring, nodes) : []), ...links(nodes, places), ...discs);
-  show($("ring-summary"), ring ? `${number(ring.partitions)} partitions, epoch ${ring.epoch}` : "");
+  const outdated = ring?.epoch < epoch ? `; outdated, the nodes have epoch ${epoch}` : "";
+  show($("ring-summary"), ring ? `${number(ring.partitions)} partitions, epoch ${ring.epoch}${outdated}` : "");
 }
 
 function drawChart(id, column) {
@@ -107,9 +111,9 @@ function drawChart(id, column) {
     parts.push(svg("text", { x: x(60 * ago), y: bottom + 17, "text-anchor": ago ? "middle" : "end" }, ago ? `−${ago} min` : "now"));
   }
   const runs = [[]]; // without requests there is no latency, and the line has a gap
-  for (const point of points) {
-    if (point[column] === null) runs.push([]);
-    else runs.at(-1).push([x(now - point[0]), y(point[column])]);
+  for (const [at, point] of points.entries()) {
+    if (point[column] === null || point[0] - points[at - 1]?.[0] > GAP_S) runs.push([]);
+    if (point[column] !== null) runs.at(-1).push([x(now - point[0]), y(point[column])]);
   }
   for (const run of runs.filter((found) => found.length)) {
     parts.push(svg("polygon", { points: [run[0][0], bottom, run, run.at(-1)[0], bottom] }), svg("polyline", { points: [run[0], run] }));
@@ -132,9 +136,10 @@ function drawCharts() {
 }
 
 function drawEvents() {
-  const line = ([at, kind, text]) => html("li", { class: kind }, html("time", {}, new Date(1000 * at).toLocaleTimeString()), text);
+  const line = ([at, kind, text]) => html("li", { class: kind }, html("time", {}, clockTime(1000 * at)), text);
   show($("events"), ...events.slice(-EVENTS_SHOWN).reverse().map(line));
   $("no-events").hidden = events.length > 0;
+  show($("no-events"), `The gateway has seen no node change its state since ${clockTime(1000 * points[0][0])}.`);
 }
 
 function drawNodes({ nodes, has_faults, quorums, survives }) {
@@ -169,16 +174,18 @@ function drawRepair({ nodes, healing, tombstones }) {
   show($("repair-notes"), ...(notes.length ? notes.map(listItem) : [html("li", { class: "quiet" }, "No node reports a pending repair.")]));
 }
 
-function budget({ bytes, bytes_max, when_full }) {
+function budget({ bytes, bytes_max, when_full, complete }) {
   if (!bytes_max) return ["none"];
   const used = bytes / bytes_max;
   const kind = when_full === "evict" || used < NEARLY_FULL ? "" : used < 1 ? "warn" : "bad"; // a full cache is normal
   const meter = html("span", { class: `meter ${kind}`, "--share": `${Math.min(100, 100 * used)}%` });
-  return [meter, `${Math.floor(100 * used)}% of ${size(bytes_max)}, ${when_full === "evict" ? "evicts" : "refuses"} when full`];
+  return [meter, `${complete ? "" : "≥ "}${Math.floor(100 * used)}% of ${size(bytes_max)}, ${when_full === "evict" ? "evicts" : "refuses"} when full`];
 }
 
-function drawUsage({ usage }) {
-  if (!usage) return; // the poll began before this page was opened
+function drawUsage({ usage, nodes }) {
+  if (!usage) return; // the poll began before this page was opened, and the card keeps its age
+  if (usage.missing) drawNodesOrigin($("usage-origin"), nodes.length, usage.missing, Date.now());
+  else drawOrigin($("usage-origin"));
   $("usage-card").hidden = false;
   $("usage").hidden = !usage.stores.length;
   const make = () => html("tr", {}, html("td", {}, html("a", {})), ...Array.from({ length: 7 }, () => html("td", {})));
@@ -193,12 +200,19 @@ function drawUsage({ usage }) {
   show($("usage-note"), ...(usage.note ? [listItem(usage.note)] : []));
 }
 
+/** Return the keys that are shown with their new rates, and then the new keys. A key that is no longer hot has no rate. */
+function inShownOrder(hot) {
+  const find = (keys, { store, key }) => keys.find((each) => each.store === store && each.key === key);
+  const kept = hotKeys.map(({ store, key }) => find(hot, { store, key }) ?? { store, key });
+  return [...kept, ...hot.filter((each) => !find(kept, each))].slice(0, HOT_ROWS_MAX);
+}
+
 function drawHot({ hot }) {
-  if ($("hot").querySelector(":focus-visible")) return; // do not reorder the list while a key has keyboard focus
-  $("no-hot").hidden = hot.length > 0;
-  showEach($("hot"), hot, () => html("li", {}, html("button", {})), ({ firstChild: button }, { store, key, per_s }) => {
-    fill(button, { title: key, "--share": `${(100 * per_s) / hot[0].per_s}%` });
-    show(button, exact(key), html("span", { class: "quiet" }, exact(store)), html("b", {}, number(per_s)));
+  hotKeys = $("hot").querySelector(":focus-visible") ? inShownOrder(hot) : hot; // the focused button must keep its key
+  $("no-hot").hidden = hotKeys.length > 0;
+  showEach($("hot"), hotKeys, () => html("li", {}, html("button", {})), ({ firstChild: button }, { store, key, per_s }) => {
+    fill(button, { title: key, "--share": `${per_s ? (100 * per_s) / hot[0].per_s : 0}%` });
+    show(button, exact(key), html("span", { class: "quiet" }, exact(store)), html("b", {}, per_s ? number(per_s) : "not hot"));
     button.onclick = () => openKey(store, key);
   });
 }
@@ -208,7 +222,7 @@ function draw(state) {
   events = state.events;
   Object.assign(document.querySelector("main"), { hidden: false, className: "" });
   show($("cluster"), state.cluster);
-  show($("updated"), `as of ${new Date().toLocaleTimeString()}`);
+  show($("updated"), `as of ${clockTime()}`);
   if (state.well) drawStatus("good", "Healthy", [state.well]);
   else if (state.has_quorum) drawStatus("warn", state.is_only_catching_up ? "Catching up" : "Needs attention", state.problems);
   else drawStatus("bad", state.ring ? "Quorum lost" : "Ring unavailable", state.problems);
@@ -228,7 +242,7 @@ function drawError(reason) {
 async function injectFault(what, node = "") {
   const tell = (kind, text) => report("outcome", kind, `${LABELS[what]} ${node || "the network"}: ${text}`);
   tell("quiet", "in progress…");
-  await request(`faults/${what}`, { node }, { method: "POST" }).then(() => tell("quiet", "done"), (error) => tell("bad", error.message));
+  await request(`faults/${what}`, { node }, { method: "POST" }).then(() => tell("quiet", `done at ${clockTime()}`), (error) => tell("bad", error.message));
 }
 
 /** Reconnect unless an event arrives within `ms`. EventSource hides the reason for a failure, so probe with fetch(). */
@@ -263,6 +277,7 @@ function listen() {
   reconnectAfter(RETRY_MS);
 }
 
+$("no-scripts").remove();
 $("heal").onclick = () => injectFault("heal");
 setInterval(() => {
   if (document.hidden) return;
@@ -270,5 +285,12 @@ setInterval(() => {
   countDown();
 }, 1000);
 addEventListener("resize", drawCharts);
-document.addEventListener("visibilitychange", listen);
+document.addEventListener("visibilitychange", () => {
+  // A hidden tab gets no updates, so what it shows on its return is old until the next one.
+  document.querySelector("main").className = "stale";
+  drawStatus("", "Connecting", []);
+  drawAges();
+  noteNodes([]);
+  listen();
+});
 listen();

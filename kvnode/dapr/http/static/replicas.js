@@ -1,13 +1,13 @@
-// The card with each replica's version of one key, as in `kvnode explain`.
+// The card with each replica's version of one key, as in `kvnode explain`, and with a read of the user's choice.
 
 import { answered, ask, drawOrigin, isOverdue } from "./answers.js";
-import { $, exact, html, show } from "./common.js";
+import { $, clockTime, exact, fill, html, isLarge, show, showEach } from "./common.js";
 
-const TONES = { current: "good", stale: "warn", unknown: "warn", down: "bad" };
+const TONES = { current: "good", writing: "busy", stale: "warn", unknown: "warn", down: "bad" };
 const IDLE_UPDATES = 15; // between two queries while no node reports a change
 
 let activity, idleUpdates;
-let shown = null; // the store and the key, whether a query is pending, the last answer, and its newest ETag
+let shown = null; // the store and the key, whether a query is pending, the last answer, its newest ETag, and a `fingerprint`
 
 const items = (lines) => lines.map((line) => html("li", {}, line));
 
@@ -20,12 +20,16 @@ function draw(details, ...children) {
   show($("copies"), ...children);
   show($("details").lastElementChild, ...items(details));
   $("details").hidden = !details.length;
+  $("reading").hidden = !$("copies").querySelector("table");
   drawOrigin($("replicas-origin"));
 }
 
-/** Show the replicas of a key from now on. `onNewest` gets their newest ETag after each query, and whether it has changed. */
+/** Show the replicas of a key from now on. `onNewest` gets each answer, and whether its newest ETag has changed. */
 export function showReplicas(store, key, onNewest) {
-  if (store !== shown?.store || key !== shown.key) draw([], html("p", { class: "quiet" }, "Querying the replicas…"));
+  if (store !== shown?.store || key !== shown.key) {
+    draw([], html("p", { class: "quiet" }, "Querying the replicas…"));
+    $("got").hidden = true;
+  }
   shown = { store, key, onNewest };
   show($("replicas-of"), "of ", exact(key), " in ", exact(store));
   return query();
@@ -39,23 +43,62 @@ export function isQueryDue(nodes) {
   return idleUpdates % IDLE_UPDATES <= 0;
 }
 
-/** Query again after an update, if the cluster has changed. For a large value, only a change of a node's state counts. */
-export function refreshReplicas({ isDue, isLarge }) {
-  if (shown?.answer && !shown.isPending && ((isDue && !isLarge) || isOverdue(shown.answer, { isLarge }))) query();
+/** Query again after an update, if the cluster has changed. */
+export function refreshReplicas({ isDue }) {
+  if (!shown?.answer || shown.isPending) return;
+  if (isOverdue(shown.answer, { isLarge: isLarge(shown.answer) })) query();
+  else if (isDue) isLarge(shown.answer) ? queryIfChanged() : query();
 }
 
-async function query() {
+/** Ask only for the versions, and query if they have changed. They come first, so that no change falls between the two. */
+async function queryIfChanged() {
+  const mine = shown;
+  mine.isPending = true;
+  const { fingerprint, at } = await ask("versions", { store: mine.store, key: mine.key });
+  mine.isPending = false;
+  if (shown !== mine) return;
+  if (!fingerprint || fingerprint !== mine.fingerprint) return query(fingerprint);
+  const { replied, replicas } = mine.answer;
+  drawOrigin($("replicas-origin"), { origin: `${replied} of ${replicas} confirmed these versions`, at, isPartial: replied < replicas });
+}
+
+async function query(fingerprint) {
   const mine = shown;
   mine.isPending = true;
   const answer = await ask("explain", { store: mine.store, key: mine.key });
-  Object.assign(mine, { isPending: false, answer });
+  Object.assign(mine, { isPending: false, answer, fingerprint });
   if (shown !== mine) return;
   if (answer.error) return draw([], html("p", { class: "bad" }, answer.error.message));
   const { headers, rows, notes, title, details, etag, replied, replicas, at } = answer;
   const head = html("tr", {}, ...headers.map((name) => html("th", {}, name)));
   draw(details, html("table", {}, head, ...rows.map(row)), html("ul", {}, ...items(notes)), html("p", { class: "quiet" }, title));
+  offerReads(rows.map(([node]) => node));
   drawOrigin($("replicas-origin"), { origin: answered(replied, replicas, "replica"), at, isPartial: replied < replicas });
   const hasChanged = mine.etag !== undefined && mine.etag !== etag;
   mine.etag = etag;
-  mine.onNewest(etag, hasChanged);
+  mine.onNewest(answer, hasChanged);
 }
+
+// -- a read of the user's choice
+
+/** Fill the menu. An option's value is the query of its read. */
+function offerReads(nodes) {
+  const reads = [
+    ...nodes.toSorted().map((at) => [{ at }, `R=1, from ${at}`]),
+    ...nodes.slice(1).map((_, index) => [{ r: index + 2 }, `R=${index + 2}`]),
+    [{}, "strong"],
+  ];
+  showEach($("level"), reads, () => html("option", {}), (option, [query, name]) => show(fill(option, { value: JSON.stringify(query) }), name));
+}
+
+$("reading").onsubmit = async (event) => {
+  event.preventDefault();
+  const { store, key } = shown;
+  const { value, text } = $("level").selectedOptions[0];
+  const { error, etag, preview, is_cut, at } = await ask("get", { store, key, ...JSON.parse(value) }, "POST");
+  if (store !== shown.store || key !== shown.key) return;
+  const result = error ? [`failed: ${error.message}`] : ["returned ", etag ? exact(preview + (is_cut ? "…" : "")) : "nothing"];
+  show(fill($("got"), { class: error ? "bad" : "" }), `At ${clockTime(at)}, get (${text}) `, ...result);
+  $("got").hidden = false;
+  showReplicas(store, key, shown.onNewest);
+};

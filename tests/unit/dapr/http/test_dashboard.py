@@ -29,11 +29,14 @@ def test_hot_keys_are_limited_to_accessible_keys_and_summed_over_nodes() -> None
 
 
 def test_usage_is_limited_to_accessible_stores_and_says_what_is_missing() -> None:
-    stores = {name: {"bytes": size, "complete": name != "a"} for size, name in enumerate(["a", "b", "shop"])}
+    stores = {
+        name: {"bytes": size, "complete": name != "a", "requests": 0} for size, name in enumerate(["a", "b", "shop"])
+    }
     usage = {"stores": stores, "others": {"keys": 1}, "not_counted": {"n2": "no connection"}}
     assert visible_usage(usage, Visibility(SETTINGS, is_open=True)) == {
         "stores": [{"store": "bare", **stores["b"]}, {"store": "shop", **stores["a"]}],
         "note": "The requests and evictions of n2 are missing. Counts marked ≥ are too low; `kvnode usage` says why.",
+        "missing": ["n2"],
     }
     whole = visible_usage(usage, Visibility(GatewaySettings((), "c", {}), is_open=True))
     assert [row["store"] for row in whole["stores"]] == ["shop", "b", "a"]

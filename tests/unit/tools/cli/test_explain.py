@@ -8,6 +8,7 @@ import pytest
 
 from kvclient.wire.values import NO_BALLOT, Ballot, Version, format_etag
 from kvnode.core.model import version as v
+from kvnode.tools.admin.replica_versions import ReplicaVersions, observe
 from kvnode.tools.cli import explain
 
 AT_MS = 1795327893439
@@ -48,7 +49,8 @@ def explain_lines(*replicas: dict[str, Any], **more: Any) -> list[str]:
         "strong_read_by": "n2",
         "default_read": {"r": 1, "replicas": ["n1"]},
     }
-    return [" ".join(line.split()) for line in explain.format_explanation({**stats, **more}).splitlines()]
+    text = explain.format_explanation({**stats, **more}, ReplicaVersions(replicas))
+    return [" ".join(line.split()) for line in text.splitlines()]
 
 
 def test_each_replica_has_a_state_a_version_and_a_value() -> None:
@@ -159,3 +161,43 @@ def test_a_locked_key_shows_the_transaction_its_age_and_its_primary() -> None:
 @pytest.mark.parametrize(("reported", "name"), [({"created_ms": AT_MS + 5000}, "06:11:38.439 UTC"), ({}, "#1")])
 def test_a_strong_write_is_never_dated_by_its_ballot(reported: dict[str, int], name: str) -> None:
     assert explain_lines(replica("n1", record(OLD, "x", **reported)))[2] == f"n1 current {name} x"
+
+
+@pytest.mark.parametrize(
+    ("looks", "state", "note"),
+    [
+        pytest.param([(2, 1), (4, 3)], "writing", "have a write in progress", id="a loop of puts"),
+        pytest.param([(2, 1), (2, 1), (2, 2)], "current", "agree", id="one slow write"),
+        pytest.param([(2, 1), (4, 1), (6, 1)], "stale", "differ: n2 is stale", id="a replica that gets no writes"),
+        pytest.param([(9, 1), (10, 2), (11, 3)], "stale", "differ: n2 is stale", id="a replica that is far behind"),
+        pytest.param([(1, 1)], "current", "agree", id="one look is enough"),
+    ],
+)
+async def test_a_replica_is_stale_only_if_it_lacks_what_an_earlier_look_found(
+    looks: list[tuple[int, int]], state: str, note: str
+) -> None:
+    """Each look has the times of the versions on n1 and n2."""
+    left = iter(looks)
+
+    async def look() -> dict[str, Any]:
+        first, second = next(left)
+        return {"replicas": [written("n1", first, "a"), written("n2", second, "b")], "differ": False}
+
+    stats, versions = await observe(look)
+    assert (versions.state("n2"), explain._agreement(stats, versions)) == (state, f"the replicas {note}")
+    assert next(left, None) is None
+
+
+def test_no_replica_is_current_while_a_newer_version_is_accepted() -> None:
+    """The write was acknowledged, and its coordinator died before it could tell the others."""
+    survivors = (replica(name, record(OLD, "old"), accepted=record(NEW, "new")) for name in ("n2", "n3"))
+    lines = explain_lines({"node": "n1", "error": "no connection"}, *survivors)
+    assert [line.split()[1] for line in lines[2:5]] == ["down", "writing", "writing"]
+    assert "a newer version is accepted but not committed" in " ".join(lines)
+
+
+def test_a_proposal_that_a_later_round_has_overruled_is_no_write_in_progress() -> None:
+    lost = v.ballot_make(AT_MS + 30 << 16, 0xAA, 1, 2)
+    kept = record(OLD, "old") | {"ballot": v.ballot_text(NEW)}
+    versions = ReplicaVersions([replica("n1", kept), replica("n2", record(OLD, "old"), accepted=record(lost, "lost"))])
+    assert versions.nodes("current") == ["n1", "n2"]
