@@ -177,7 +177,10 @@ class Statistics:
             return 0
         self.queued.add(now_s - started_s, weight)
         self.hot.add(name, weight, now_s)
-        self.clients.history.keys.add(name, float(weight))
+        keys = self.clients.history.keys
+        keys.waiting += weight
+        if keys.waiting >= keys.gap:
+            keys.take(name)
         return weight
 
     def sample_tag(self, name: bytes, weight: int) -> None:

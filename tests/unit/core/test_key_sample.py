@@ -36,8 +36,12 @@ def test_a_tenant_with_only_rare_keys_and_one_hot_key_keep_their_shares(seed: in
 
 
 @pytest.mark.parametrize("tenants", [2, 3, 4])
-def test_tenants_that_take_turns_get_equal_shares(tenants: int) -> None:
+def test_tenants_that_take_turns_get_equal_shares_from_few_samples(tenants: int) -> None:
     sample = KeySample(100)
     for number in range(6000):
-        sample.add(b"%d/%d" % (number % tenants, number), 1)
-    assert share(sample.counts, b"0/") == pytest.approx(1 / tenants, abs=0.005)
+        sample.waiting += 1
+        if sample.waiting >= sample.gap:
+            sample.take(b"%d/%d" % (number % tenants, number))
+    assert share(sample.counts, b"0/") == pytest.approx(1 / tenants, abs=0.05)
+    assert len(sample.counts) < 750
+    assert sum(sample.counts.values()) == pytest.approx(6000, abs=32)
