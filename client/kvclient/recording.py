@@ -81,8 +81,11 @@ class TransactionObserver(Protocol):
     async def read(self, name: bytes, step: Step[bytes]) -> bytes:
         """Read the body of the key `name`."""
 
-    async def commit(self, bodies: Mapping[Any, bytes | None], step: Step[Any]) -> Any:
-        """Commit a run. `bodies` has the `KeySteps` of each key, with the body that the run has read."""
+    async def commit(self, bodies: Mapping[Any, Any], step: Step[Any]) -> Any:
+        """Commit a run, alone or in a batch.
+
+        `bodies` has the `KeySteps` of each key, with the body or the `BufferedWrite` that the run has read, if any.
+        """
 
 
 class Hook:

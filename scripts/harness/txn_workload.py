@@ -7,8 +7,10 @@ the ordinary keys, by the simulator's atomic multi-key put.
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import kvclient
@@ -22,6 +24,18 @@ CALLS: Final = ("append", "append", "append", "skew", "update", "peek", "read", 
 """The operations to draw from; repeats give the weights. "skew" reads several lists and appends to one of them,
 "update" and "read" are single-key calls, and "peek" and "balance" are snapshots.
 """
+BURSTS: Final = {
+    "append": ("append", "append", "regret", "skew", "look", "append", "peek", "append"),
+    "move": ("move", "move", "overdraw", "move", "balance", "move"),
+}
+"""The operations that a client starts together for "append burst" and "move burst", so that they share commits.
+
+"regret" and "overdraw" raise after they have written, and "look" is a transaction that only reads.
+"""
+
+
+class _Regret(Exception):
+    """Ends a transaction function that has written."""
 
 
 class TxnWorkload:
@@ -42,9 +56,16 @@ class TxnWorkload:
         return [*sorted(lists), *ACCOUNTS] if self.transactions or self.balances else []
 
     async def operate(self, kv: kvclient.Kv, what: str, keys: tuple[str, ...], timeout: float) -> None:
-        """Run the operation `what`, one of `CALLS`, on the lists `keys`. For "move", `keys` are two accounts."""
-        if what == "move":
-            await self._move(kv, keys, timeout)
+        """Run the operation `what`, one of `CALLS` or a burst, on the lists `keys`. "move" takes two accounts."""
+        if what.endswith(" burst"):
+            async with asyncio.TaskGroup() as group:
+                for number, each in enumerate(BURSTS[what.split()[0]]):
+                    # Some calls use the keys in the other order, or end before their batch does.
+                    own_keys = keys[::-1] if number % 4 == 3 else keys
+                    group.create_task(self.operate(kv, each, own_keys, timeout / 2 if number == 1 else timeout))
+        elif what in ("move", "overdraw"):
+            with suppress(_Regret):
+                await self._move(kv, keys, timeout, is_complete=what == "move")
         elif what == "balance":
             await self._balance(kv, timeout)
         else:
@@ -53,7 +74,7 @@ class TxnWorkload:
     async def _on_lists(self, kv: kvclient.Kv, what: str, keys: tuple[str, ...], timeout: float) -> None:
         """Read the lists `keys`, append to those that `what` selects, and record the transaction."""
         seen = dict[str, tuple[int, ...]]()
-        changed = {"append": keys, "skew": keys[-1:], "update": keys[:1], "peek": (), "read": ()}[what]
+        changed = {"append": keys, "regret": keys, "skew": keys[-1:], "update": keys[:1]}.get(what, ())
         self._last += 1
         append_id = self._last
         start_s, appends, place = self._now_s(), dict.fromkeys(changed, append_id), len(self.transactions)
@@ -66,6 +87,8 @@ class TxnWorkload:
                 seen[key] = _list(await transaction.get(key))
             for key in changed:
                 transaction.put(key, [*seen[key], append_id])
+            if what == "regret":
+                raise _Regret
 
         def append_one(listed: list[int]) -> list[int]:
             seen[keys[0]] = tuple(listed)
@@ -80,6 +103,8 @@ class TxnWorkload:
                 seen.update({key: _list(item) for key, item in (await kv.snapshot(keys, timeout=timeout)).items()})
             else:
                 await kv.atomically(append, timeout=timeout)
+        except _Regret:
+            outcome = "not applied"  # what it has read must still be true
         except KvError as error:
             self.failures.append((self._now_s(), f"{error.outcome}: {error}"))
             outcome = error.outcome
@@ -87,10 +112,12 @@ class TxnWorkload:
         end_s = self._now_s()
         self.transactions[place] = Transaction(start_s, end_s, outcome, dict(seen), appends)  # type: ignore[arg-type]
 
-    async def _move(self, kv: kvclient.Kv, accounts: Sequence[str], timeout: float) -> None:
+    async def _move(self, kv: kvclient.Kv, accounts: Sequence[str], timeout: float, *, is_complete: bool) -> None:
         async def move(transaction: kvclient.Transaction) -> None:
             source, target = [_balance(await transaction.get(key)) for key in accounts]
             transaction.put(accounts[0], source - 1)
+            if not is_complete:
+                raise _Regret
             transaction.put(accounts[1], target + 1)
 
         await self._record_failure(kv.atomically(move, timeout=timeout))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import statistics
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
@@ -14,6 +15,7 @@ import kvclient
 from kvclient.testing import Simulation, Simulator
 from kvnode.config import local
 from scripts.harness.simulator.mutants import overload as mutants
+from scripts.harness.simulator.mutants import shared_commits
 
 pytestmark = pytest.mark.slow
 
@@ -25,12 +27,14 @@ Call = Callable[[kvclient.Kv, int], Awaitable[object]]
 class Load:
     rate: float = 0.0
     """Successful calls per second, from when the first waiters have run out of time until the last call starts."""
+    took_s: list[float] = field(default_factory=list)
+    """The seconds that each successful call took."""
     errors: list[tuple[kvclient.KvError, float]] = field(default_factory=list)
     """Each error, with the seconds that its call took."""
 
 
-def offer(call: Call, per_s: int, clients: int, seconds: int = 8) -> Load:
-    """Start `per_s` calls a second, from each client in turn, on nodes that are 5 ms apart."""
+def offer(call: Call, per_s: int, clients: int, seconds: int = 8, delay: str = "5ms") -> Load:
+    """Start `per_s` calls a second, from each client in turn, on nodes that are `delay` apart."""
     load = Load()
 
     async def scenario(sim: Simulation) -> None:
@@ -42,9 +46,11 @@ def offer(call: Call, per_s: int, clients: int, seconds: int = 8) -> Load:
             except kvclient.KvError as error:
                 load.errors.append((error, sim.now - began_s))
             else:
-                load.rate += (TIMEOUT_S <= sim.now - start_s < seconds) / (seconds - TIMEOUT_S)
+                load.took_s.append(sim.now - began_s)
+                if TIMEOUT_S <= sim.now - start_s < seconds:
+                    load.rate += 1 / (seconds - TIMEOUT_S)
 
-        sim.faults.slow(*sim.nodes, delay="5ms")
+        sim.faults.slow(*sim.nodes, delay=delay)
         async with AsyncExitStack() as stack:
             kvs = [await stack.enter_async_context(kvclient.connect(timeout=TIMEOUT_S)) for _ in range(clients)]
             await kvs[0].put("stock", 10_000)
@@ -55,13 +61,18 @@ def offer(call: Call, per_s: int, clients: int, seconds: int = 8) -> Load:
     return load
 
 
-async def order(kv: kvclient.Kv, number: int) -> None:
+async def order(kv: kvclient.Kv, number: int, *, needs_etag: bool = False) -> None:
     async def place(tx: kvclient.Transaction) -> None:
         if await tx.get(f"order/{number}") is None:
-            tx.put("stock", (await tx.get("stock")).value - 1)
-            tx.put(f"order/{number}", 1)
+            stock = await tx.get("stock")
+            tx.put("stock", stock.value - 1)
+            tx.put(f"order/{number}", stock.etag if needs_etag else 1)
 
     await kv.atomically(place)
+
+
+order_alone = partial(order, needs_etag=True)
+"""An order that needs a commit of its own."""
 
 
 async def work_under_lock(kv: kvclient.Kv, _: int) -> None:
@@ -73,11 +84,36 @@ async def update_with_id(kv: kvclient.Kv, _: int) -> None:
     await kv.update("stock", lambda left: left - 1, operation_id=kv.new_operation_id())
 
 
-def test_transactions_keep_their_rate_and_the_excess_is_refused_with_the_name_of_the_key() -> None:
-    best, load = offer(order, 12, clients=2), offer(order, 40, clients=2)
+def test_one_key_takes_1000_transactions_a_second() -> None:
+    """The figure of docs/explanation/performance.md, which `pytest -s` prints."""
+    load = offer(order, 1000, clients=4, seconds=1, delay="0.5ms")
+    print(f"median {statistics.median(load.took_s):.3f} s, longest {max(load.took_s):.3f} s")
+    assert not load.errors
+    assert statistics.median(load.took_s) < 0.2
+    assert max(load.took_s) < 0.6  # a client whose batch has grown commits more slowly, and must still win
+
+
+def test_transactions_that_cannot_share_keep_their_rate_and_most_of_the_excess_is_refused_at_once() -> None:
+    best, load = offer(order_alone, 12, clients=2), offer(order_alone, 40, clients=2)
     assert not best.errors
     assert load.rate >= 0.8 * best.rate
     assert {(error.outcome, "'stock'" in str(error)) for error, _ in load.errors} == {("not applied", True)}
+    assert statistics.median(took_s for _, took_s in load.errors) < TIMEOUT_S / 10
+
+
+def test_a_client_with_a_full_queue_does_not_starve_another() -> None:
+    async def take_one(tx: kvclient.Transaction) -> str:
+        stock = await tx.get("stock")
+        tx.put("stock", stock.value - 1)
+        return stock.etag
+
+    async def call(kv: kvclient.Kv, number: int) -> None:
+        if number % 2 == 0:
+            await asyncio.gather(*(kv.atomically(take_one) for _ in range(6)), return_exceptions=True)
+        elif number % 10 == 1:
+            await kv.atomically(take_one)
+
+    assert not offer(call, 20, clients=2, seconds=6).errors
 
 
 @pytest.mark.parametrize(("per_s", "clients"), [(45, 6), (60, 20)])
@@ -89,7 +125,7 @@ def test_a_lock_keeps_its_rate_although_its_oldest_waiters_give_up(per_s: int, c
 
 
 def test_updates_with_their_own_ids_keep_their_rate_and_the_excess_is_not_applied() -> None:
-    best, load = offer(update_with_id, 40, clients=2, seconds=4), offer(update_with_id, 100, clients=2, seconds=5)
+    best, load = offer(update_with_id, 40, clients=2, seconds=4), offer(update_with_id, 250, clients=2, seconds=4)
     assert load.rate >= 0.8 * best.rate
     assert {(error.outcome, "'stock'" in str(error)) for error, _ in load.errors} == {("not applied", True)}
 
@@ -102,7 +138,7 @@ def test_a_transaction_that_gives_up_early_says_how_much_of_its_timeout_it_has_s
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         try:
-            await order(kv, number)
+            await order_alone(kv, number)
         except kvclient.DeadlineExceeded as error:
             if (took_s := loop.time() - began_s) < TIMEOUT_S - 0.01:
                 early.append((f"has spent {took_s:.3g} s of its timeout of 2 s", str(error)))
@@ -119,10 +155,18 @@ def test_a_transaction_that_gives_up_early_says_how_much_of_its_timeout_it_has_s
     [
         (
             mutants.oldest_waiter_always_goes_first,
-            test_transactions_keep_their_rate_and_the_excess_is_refused_with_the_name_of_the_key,
+            test_updates_with_their_own_ids_keep_their_rate_and_the_excess_is_not_applied,
         ),
         (
             mutants.commit_is_sent_without_time_to_finish,
+            test_updates_with_their_own_ids_keep_their_rate_and_the_excess_is_not_applied,
+        ),
+        (
+            shared_commits.backlog_refuses_no_call,
+            test_transactions_that_cannot_share_keep_their_rate_and_most_of_the_excess_is_refused_at_once,
+        ),
+        (
+            shared_commits.batch_takes_calls_without_time_to_finish,
             test_a_transaction_that_gives_up_early_says_how_much_of_its_timeout_it_has_spent,
         ),
         (

@@ -1,4 +1,4 @@
-"""Lets one client's read-modify-write calls on a contended key take turns, also under overload (R209).
+"""Lets one client's updates of a key take turns if they cannot share a write, also under overload (R209).
 
 The calls are served in order of arrival. If more arrive than the key can take, that order would give each turn to a
 call whose time is nearly up, and none would finish. So while the oldest waiter has used half of its timeout, the newest
@@ -20,11 +20,6 @@ class KeyTurns:
         """Seconds that the latest commit during a turn took."""
         self._waiting: OrderedDict[asyncio.Future[bool], float] = OrderedDict()
         """Maps each waiter, oldest first, to the loop time at which half of its timeout has passed."""
-
-    @property
-    def is_taken(self) -> bool:
-        """Whether a further call would have to wait."""
-        return not self._free
 
     def commit_needs_s(self, timeout_s: float) -> float:
         """Return the time that a call must have left to send a commit, which could otherwise end as unknown."""

@@ -208,6 +208,9 @@ class TransactionCalls(KeyCalls[V]):
         changed. Otherwise the function runs again, until the timeout. An exception from the function propagates, and
         nothing is changed.
 
+        Concurrent calls of one client that contend for a key run their functions in turn, and share one commit. Each
+        still has its own result or error, as if they had run one after another.
+
         Example:
             async def pay(tx):
                 ada = await tx.get("account/ada")
@@ -231,6 +234,7 @@ class TransactionCalls(KeyCalls[V]):
             EtagMismatch: A put with `ttl="keep"` found no key. Nothing was changed.
             DeadlineExceeded: No run could commit within `timeout`, for example because a key is too busy. Nothing was
                 changed.
+            Overloaded: 16,384 transactions are already waiting for one key in this client. Nothing was changed.
             LockNotAcquired: The lock of `lease` was lost or released. Nothing was changed.
             InvalidRequest: The result of `function` is a coroutine or a generator, whose code has not run. Also raised
                 if `function` keeps invalidating its own reads, by writing through the client instead of the

@@ -29,6 +29,8 @@ _LONG_TTL_S: Final = 3600
 _WITHOUT_TTL: Final = ("read", "exists", "delete", "pop")
 """The operations that store no value, so that the TTL of their call does not apply to them."""
 _LOCK: Final = "lock"
+_VALUE_STEP: Final = 31
+"""The difference between the values of one step's transactions. It keeps them apart from those of other steps."""
 
 
 class Call:
@@ -57,6 +59,8 @@ class Call:
         self.expected = {key: self._expected(key) for key in step.keys}
         self.indexes: list[int] = []
         """The call's operations in the history."""
+        self.number = 0
+        """The call's place among those of its step."""
         self.has_ended = False
         self.outage: KvError | None = None
         """An error of the call or of one of its keys that says that the cluster could not serve it."""
@@ -400,22 +404,37 @@ def _begin_part(call: Call, key: str, part: Part) -> Operation:
     return kvclient.Put(call.value, etag, create=part == "swap" and not etag, ttl=ttl)
 
 
+class _Regret(Exception):
+    """Ends a transaction function that has written. Its argument has the items that the function has read."""
+
+
 async def _atomically(call: Call) -> None:
     async def replace_first(tx: kvclient.Transaction) -> dict[str, Item | None]:
         items = await tx.get_many(call.step.keys)
         if deletes:
             tx.delete(call.key)
         else:
-            tx.put(call.key, call.value)
+            tx.put(call.key, stored(call.type, value))
+        if regrets:
+            raise _Regret(items)
         return items
 
-    if deletes := call.step.parts == ("delete",):
+    value = call.step.value + _VALUE_STEP * call.number
+    deletes = call.step.parts == ("delete",)
+    if regrets := call.number == 2:
+        await asyncio.sleep(0.001)  # until the others have made the key busy, or it would not join their batch
+        call.begin("read", call.key)
+    elif deletes:
         call.begin("delete", call.key)
     else:
-        call.begin("update", call.key, call.step.value)
+        call.begin("update", call.key, value)
     for key in call.step.keys[1:]:
         call.begin("read", key)
-    for key, item in (await call.send(replace_first)).items():
+    try:
+        items = await call.send(replace_first)
+    except _Regret as regret:
+        items = regret.args[0]
+    for key, item in items.items():
         call.end_with(key, _value_and_etag(item)[0])
 
 

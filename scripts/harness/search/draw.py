@@ -225,6 +225,8 @@ class Draw:
             fields["id"] = rng.choice(("new", "old"))
         if self._chance(self._extra_chance / 2):
             fields["timeout"] = 0.1
+        if name == "atomically":  # the first commits alone, and the others then share a commit
+            fields["times"] = rng.choice((1, 5))
         fields |= {"on_handle": self._chance(0.3), "token": level == "session" and self._chance(0.5)}
         return Step(name, ",".join(keys), by=by, ms=self._weighted(_CALLS_MS), **fields)
 

@@ -195,6 +195,8 @@ class Scenario:
         self._keys |= dict.fromkeys(step.keys)
         session, client = self._session(step)
         calls = [Call(step, self.cluster, client, session, self._recorder, self._locks) for _ in range(step.times)]
+        for number, call in enumerate(calls):
+            call.number = number
         if earlier is not None:
             calls[0].retry(earlier)
         elif step.id:

@@ -109,7 +109,10 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     token: bool = False
     """Whether a session call continues the one session that moves between clients, instead of its client's own."""
     times: Annotated[int, Meta(ge=1)] = 1
-    """How often a get or an incr runs. Other writes cannot be repeated, because the checker needs unique values."""
+    """How often a get, an incr or an `atomically` runs. Other writes cannot repeat, since values must be unique.
+
+    Each further `atomically` has its own value, and the third raises after its write.
+    """
     pause: int | None = None
     """The milliseconds between those calls. By default they run at once, so a session spreads them over replicas."""
     hold: tuple[str, ...] = ()
@@ -124,8 +127,8 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Replaces `ms` with an exact time in microseconds, so that the next step overlaps this one."""
 
     def __post_init__(self) -> None:
-        if self.times > 1 and self.name not in ("get", "incr"):
-            raise ValueError("only a get or an incr can have `times`")
+        if self.times > 1 and self.name not in ("get", "incr", "atomically"):
+            raise ValueError("only a get, an incr or an atomically can have `times`")
 
     @property
     def keys(self) -> list[str]:

@@ -28,7 +28,7 @@ from scripts.harness.simulator.restored import with_restore
 from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario
 from scripts.harness.simulator.store_settings import with_settings
 from scripts.harness.simulator.transfer_check import with_transfer_cuts
-from scripts.harness.txn_workload import ACCOUNTS, CALLS
+from scripts.harness.txn_workload import ACCOUNTS, BURSTS, CALLS
 
 SHAPES: Final = (
     *[(3, 3, 2, 2)] * 6,
@@ -118,6 +118,8 @@ class Bias:
     """The changes of store settings (`store_settings`)."""
     transactions: float = 0.0
     """Fraction of all calls that are multi-key transactions."""
+    txn_bursts: float = 0.0
+    """Fraction of the appends and transfers that become bursts, whose transactions share commits."""
     backups: int = 0
     """Number of backups that the first client takes (`backup_check`)."""
     points: int = 0
@@ -247,6 +249,9 @@ def _draw_without_zones(seed: int, bias: Bias) -> Scenario:
     rng = random.Random(f"strong bursts {seed}")
     share = rng.choice(STRONG_BURSTS) if bias == NO_BIAS else bias.strong_bursts
     clients = tuple(tuple(_as_strong_burst(rng, act, share) for act in acts) for acts in clients)
+    rng = random.Random(f"transaction bursts {seed}")
+    share = rng.choice(TXN_BURSTS) if bias == NO_BIAS else bias.txn_bursts
+    clients = tuple(tuple(_as_txn_burst(rng, act, share) for act in acts) for acts in clients)
     rng = random.Random(f"store settings {seed}")
     scenario = with_settings(rng, scenario, rng.choice(SETTINGS) if bias == NO_BIAS else bias.settings)
     rng = random.Random(f"everyday calls {seed}")
@@ -468,6 +473,15 @@ def _as_transaction(rng: random.Random, act: Action, share: float, lists: list[s
     among = list(ACCOUNTS) if option in ("move", "balance") else lists
     keys = rng.sample(among, 2 if option == "move" else rng.randint(2, min(3, len(among))))
     return replace(act, f="ledger", strong=True, keys=tuple(keys), option=option, timeout_ms=max(300, act.timeout_ms))
+
+
+TXN_BURSTS: Final = (0.0, 0.3)
+"""Choices for the fraction of appends and transfers that become bursts."""
+
+
+def _as_txn_burst(rng: random.Random, act: Action, share: float) -> Action:
+    is_burst = act.f == "ledger" and act.option in BURSTS and rng.random() < share
+    return replace(act, option=f"{act.option} burst") if is_burst else act
 
 
 def _as_sum(rng: random.Random, act: Action) -> Action:

@@ -12,6 +12,7 @@ from kvclient.net.routing.pool import ConnectionPool
 from kvclient.operation_ids import IssuedIds
 from kvclient.options import Options
 from kvclient.recording import Hook
+from kvclient.state.busy_keys import BusyKeys
 from kvclient.state.hot_keys import IN_FLIGHT_MAX, HotKeys
 from kvclient.state.large_values import LargeValues
 from kvclient.state.locks import Locks
@@ -44,6 +45,7 @@ class ClientContext:
         self.series = Series()
         self.hot_keys = HotKeys(pool.loop)
         self._hot_names = self.hot_keys.running  # saves a lookup in uncompiled code for each strong write
+        self.busy_keys = BusyKeys()
         self.issued = IssuedIds()
         self.unknown_writes = UnknownWrites()
         self.unknown_names = self.unknown_writes.by_name  # saves a lookup in uncompiled code for each call

@@ -10,7 +10,7 @@ round for each batch, instead of a conflict for each call.
 - The next batch usually needs no read, because the queue briefly caches the key's item.
 - The cached item may be stale, and so may make a function raise an exception. The caller gets that exception only if
   the batch's write succeeded, or if the key was read after the call started. Otherwise the function runs again.
-- A client pauses between some of its writes, so that it does not starve other clients (see `_yield_to_others`).
+- A client pauses between some of its writes, so that it does not starve other clients (see `Yielding`).
 - A shared write is tried until the latest deadline of its calls. A call with an earlier deadline raises OutcomeUnknown
   with its own operation id (see `update`).
 
@@ -25,13 +25,13 @@ from collections import deque
 from functools import partial
 from typing import Final
 
-from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, KvError, OutcomeUnknown, Overloaded
 from kvclient.item import Item, item_content, item_expires_ms
 from kvclient.operation_ids import OperationId
 from kvclient.ops.requests import results, strong_write
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.updates.update import LAST_PART, Update
+from kvclient.state.yielding import Yielding
 from kvclient.wire.client_messages import Applied
 from kvclient.wire.values import Version, version_before
 
@@ -51,7 +51,6 @@ The remaining calls wait for the next write, so that the event loop is not block
 """
 LATE_S: Final = 0.05
 """Grace period after a call's deadline, so that the more specific error of its pending request can arrive first."""
-WINS_MIN: Final = 8
 WINS_MAX: Final = 64
 """Maximum number of consecutive successful writes before a client pauses to let any contending clients write."""
 
@@ -114,9 +113,7 @@ class _KeyQueue:
         """The key's last known item. Until `_known_until_s`, updates start from it instead of reading the key."""
         self._known_until_s = 0.0
         self._paused_until_s = 0.0
-        self._wins = 0
-        """The number of successful writes since the last pause or conflict."""
-        self._wins_before_pause = WINS_MIN
+        self._yielding = Yielding(WINS_MAX)
 
     def join(self, call: Update) -> None:
         """Add a call to the queue. Raises Overloaded, or NotConnected if the client is closed."""
@@ -238,7 +235,7 @@ class _KeyQueue:
         if isinstance(reply, Applied):
             version = results.version_applied(self._context.seen, last.key, change, reply)
             self._deliver_results(batch, version, issued_at_ms)
-            self._yield_to_others(self._loop.time() - began_s)
+            self._paused_until_s = self._loop.time() + self._yielding.win(self._loop.time() - began_s)
         else:
             self._retry_after_conflict(batch, results.mismatch(self._context.seen, last.key, change, reply))
 
@@ -289,21 +286,7 @@ class _KeyQueue:
             call.lose(conflict)
         self._requeue(batch)
         self._remember_item(conflict.current)
-        self._wins = 0
-        self._wins_before_pause = 1
-
-    def _yield_to_others(self, took_s: float) -> None:
-        """Count a successful write. After enough of them, pause for about as long as this one took.
-
-        The winner of a conflict can send its next write before the others learn that they lost, so it could win
-        forever. After a conflict, a client therefore pauses after 1 write, then after 2, 4 and so on up to `WINS_MAX`.
-        A client without conflicts pauses too, first after `WINS_MIN` writes, because it may be such a winner.
-        """
-        self._wins += 1
-        if self._wins >= self._wins_before_pause:
-            self._paused_until_s = self._loop.time() + took_s * (0.5 + runtime.fraction())
-            self._wins = 0
-            self._wins_before_pause = min(2 * self._wins_before_pause, WINS_MAX)
+        self._yielding.lose()
 
 
 def _longest_left_s(calls: list[Update]) -> float:

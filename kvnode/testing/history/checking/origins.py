@@ -121,7 +121,8 @@ def _forget_foreign_etags(calls: Sequence[Call]) -> None:
     known = {call.operation.saw_etag for call in calls}
     for call in calls:
         etag = call.operation.etag
-        if etag is not None and etag not in known and parse_etag(etag) is not None:
+        # In a shared commit, the ETag may be that of a value which was never stored, and whose caller has left.
+        if etag is not None and etag not in known and (call.method == "atomically" or parse_etag(etag) is not None):
             call.operation = replace(call.operation, etag=ANY_ETAG)
 
 

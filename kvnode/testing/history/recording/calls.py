@@ -21,6 +21,8 @@ from kvclient.operation_ids import parse_operation_id
 from kvclient.ops.locks.holder import Holder
 from kvclient.ops.requests.batch import pipeline
 from kvclient.ops.requests.mutation import Mutation
+from kvclient.ops.transactions.buffered import BufferedWrite
+from kvclient.ops.transactions.handle import Found
 from kvclient.ops.transactions.transact import KeySteps
 from kvclient.ops.updates.update import Update
 from kvclient.options import parse_max_age_s
@@ -221,7 +223,10 @@ class ObserverWrapper:
 
 
 class _Transaction:
-    """Records each read of `atomically` or `snapshot` as a strong get, and each commit as a `transact`."""
+    """Records each read of `atomically` or `snapshot` as a strong get, and each commit as a `transact`.
+
+    The calls that share a commit are recorded as one transaction each, with the values that it has found and left.
+    """
 
     def __init__(self, recorder: Recorder, lease: Lease | None) -> None:
         self._recorder = recorder
@@ -234,10 +239,13 @@ class _Transaction:
         pending.end(found=item_from_body("", body))
         return body
 
-    async def commit(self, bodies: Mapping[KeySteps, bytes | None], step: Step[Any]) -> Any:
+    async def commit(self, bodies: Mapping[KeySteps, Found | None], step: Step[Any]) -> Any:
         if all(part.last_write is None for part in bodies):  # such a commit only repeats its reads
             written = await step()
-            if written is not None and len(bodies) > 1:
+            is_unrecorded = any(
+                isinstance(found, BufferedWrite) for found in bodies.values()
+            )  # it was no read at a node
+            if written is not None and (len(bodies) > 1 or is_unrecorded):
                 self._snapshot(bodies)
             return written
         with _transaction(self._recorder, "atomically", list(bodies), self._lease) as begun:
@@ -246,15 +254,18 @@ class _Transaction:
             if written is None:
                 pending.discard()
             else:
+                if isinstance(found := bodies[part], BufferedWrite) and found.stored is not None:
+                    pending.amend(etag=found.stored.etag)  # only the commit has given the earlier call's write an ETag
                 _end_part(part, pending, written)
         return written
 
-    def _snapshot(self, bodies: Mapping[KeySteps, bytes | None]) -> None:
+    def _snapshot(self, bodies: Mapping[KeySteps, Found | None]) -> None:
         """Record that the keys had these values at one moment since the call began."""
         number = self._recorder.new_transaction()
         fields: dict[str, Any] = {"call_ns": self._began_ns, "transaction": number, "is_extra": True}
-        for part, body in bodies.items():
-            self._recorder.begin("snapshot", "read", part.name, **fields).end(found=item_from_body("", body or b""))
+        for part, found in bodies.items():
+            item = found.stored if isinstance(found, BufferedWrite) else item_from_body("", found or b"")
+            self._recorder.begin("snapshot", "read", part.name, **fields).end(found=item)
 
 
 Begin = Callable[[Recorder, Store, str, bytes, Any, Arguments, Origin], Pending | None]

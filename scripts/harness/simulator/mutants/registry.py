@@ -48,6 +48,7 @@ from scripts.harness.simulator.mutants import (
     rounds,
     routing,
     sessions,
+    shared_commits,
     space,
     store_settings,
     transactions,
@@ -292,6 +293,8 @@ OWN_WRITE_MISSED: Final = "a node does not show the write that it acknowledged"
 
 TRANSACTED: Final = Bias(transactions=1.0)
 """Almost every call is a multi-key transaction."""
+SHARED_COMMITS: Final = Bias(transactions=1.0, txn_bursts=0.5, operations=60)
+"""Each client starts several transactions at once."""
 BACKED_UP: Final = Bias(transactions=1.0, backups=5, operations=100, horizon_ms=1000.0, is_steered=False)
 """One client takes backups among the transactions."""
 BACKED_UP_LATE: Final = replace(BACKED_UP, shapes=((7, 3, 2, 2),), faults=("reset",), fault_count=1, horizon_ms=300.0)
@@ -648,6 +651,10 @@ MUTANTS: Final = (
     Mutant(transactions.status_check_leaves_no_fence, "R55", TORN, 100, TRANSACTED),
     Mutant(transactions.commit_after_first_prewrite, "R55", TORN, 100, TRANSACTED),
     Mutant(transactions.abort_rolls_back_every_run, "R55", TORN, 300, TRANSACTED),
+    Mutant(shared_commits.result_precedes_its_commit, "R288", LOST, 20, SHARED_COMMITS),
+    Mutant(shared_commits.reader_does_not_await_the_commit, "R288", DIRTY_READ, 20, SHARED_COMMITS),
+    Mutant(shared_commits.failed_call_leaves_its_writes, "R288", FALSE_FAILURE, 20, SHARED_COMMITS),
+    Mutant(shared_commits.batch_admits_stale_reads, "R288", LOST, 20, SHARED_COMMITS),
     Mutant(backups.snapshot_does_not_pause, "R115", "a snapshot is not of one instant", 50, BACKED_UP_LATE),
     Mutant(backups.snapshot_needs_one_replica, "R115", "a snapshot lacks an acknowledged write", 200, BACKED_UP_APART),
     Mutant(backups.snapshot_discards_every_intent, "R116", TORN, 50, BACKED_UP),

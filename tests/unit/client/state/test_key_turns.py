@@ -23,7 +23,7 @@ async def test_the_oldest_waiter_goes_first_unless_it_has_used_half_of_its_timeo
     await asyncio.sleep(0)
     turns.give_back()
     await calls
-    assert (served, turns.is_taken) == (order, False)
+    assert (served, await turns.take(0.0, 1.0)) == (order, True)
 
 
 async def test_a_waiter_is_refused_at_its_deadline() -> None:
@@ -40,4 +40,4 @@ async def test_a_cancelled_waiter_keeps_no_turn(is_served_first: bool) -> None:
     for step in (turns.give_back, waiter.cancel) if is_served_first else (waiter.cancel, turns.give_back):
         step()
     await asyncio.wait([waiter])
-    assert not turns.is_taken
+    assert await turns.take(0.0, 1.0)
