@@ -5,7 +5,7 @@ The transaction also writes the transfer's name as an idempotency key, which is 
 reply or crashed can repeat the transfer within that time, and it is applied only once.
 
 External side effects, such as sending an email, cannot be part of the transaction. Use the outbox pattern: write a job
-in the same transaction, as in job_queue.py, and retry that job until it succeeds.
+in the same transaction, as in outbox.py, and retry that job until it succeeds.
 
 Start a cluster with `kvnode up`, then run this.
 """

@@ -24,7 +24,7 @@ OUTPUTS = {
     "transfer": "ada has 70\nbob has 130",
     "web_sessions": "ada has {'tea': 2, 'milk': 1}\nand is logged out",
 }
-LONG_RUNNING = {"job_queue", "leader"}
+LONG_RUNNING = {"leader", "metered_service", "outbox"}
 
 
 def start(cluster: Any, name: str, *arguments: str) -> subprocess.Popen[str]:
@@ -86,20 +86,11 @@ def test_another_process_leads_when_the_leader_is_killed(shared_cluster: Any) ->
 
 
 @pytest.mark.slow
-async def test_a_job_whose_worker_is_killed_is_done_by_another(shared_cluster: Any) -> None:
-    recipe = load_example("job_queue")
-    async with kvclient.connect(shared_cluster.addresses) as kv:
-        jobs = kv.store("jobs", consistency="strong")
-        with running(shared_cluster, "job_queue") as (_, from_worker):
-            await recipe.submit(jobs, "long", 3600)
-            await recipe.submit(jobs, "long", 3600)  # the same name is the same job
-            await asyncio.to_thread(from_worker, "started waiting 3600")
-        done: asyncio.Queue[Any] = asyncio.Queue()
-        worker = asyncio.create_task(recipe.work(jobs, done.put))
-        assert await done.get() == 3600
-        await recipe.submit(jobs, "next", 1)
-        assert await done.get() == 1
-        worker.cancel()
+def test_a_worker_of_the_outbox_confirms_an_order(shared_cluster: Any) -> None:
+    with running(shared_cluster, "outbox") as (_, from_worker):
+        with start(shared_cluster, "outbox", "tea", "0") as program:
+            assert program.communicate(timeout=60) == ("placed tea\n", "")
+        from_worker("confirmed tea")
 
 
 @pytest.mark.slow

@@ -20,7 +20,6 @@ RUNS = 8
         ("web_sessions.py", "and is logged out"),
         ("rate_limiter.py", "of 8 requests may pass"),
         ("semaphore.py", "6 exports ran"),
-        ("job_queue.py mail 1", "submitted mail"),
     ],
 )
 def test_an_example_handles_each_fault_of_its_calls(command, result, monkeypatch, capsys):
