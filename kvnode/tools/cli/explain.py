@@ -50,7 +50,8 @@ def build_parts(stats: Stats, versions: ReplicaVersions | None = None) -> Parts:
     names = _BallotNames(stats)
     first, *others = (replica["node"] for replica in stats["replicas"])
     is_strong = stats["default_read"] is None
-    read = f"get (strong): {_strong(stats, names)}" if is_strong else _eventual(stats, versions)
+    read = f"get (strong): {_strong(stats, names)}" if is_strong else _eventual(stats, "default_read", versions)
+    chosen = [_eventual(stats, "eventual_read", versions)] if "eventual_read" in stats else []
     details = list(_operations(stats, versions))
     if any(replica.get("accepted") or replica.get("committed") for replica in stats["replicas"]):
         details += [*_paxos(stats, names), *names.legend()]
@@ -59,7 +60,7 @@ def build_parts(stats: Stats, versions: ReplicaVersions | None = None) -> Parts:
         f"key {sanitize_line(as_json(stats['key']))} of store {stats['store']!r} is in partition {stats['partition']}:"
         f" {', '.join([f'{first} (primary)', *others])}",
         [_row(replica, versions) for replica in stats["replicas"]],
-        [_agreement(stats, versions), *_transactions(stats), read],
+        [_agreement(stats, versions), *_transactions(stats), read, *chosen],
         details,
     )
 
@@ -201,11 +202,11 @@ def _agreement(stats: Stats, versions: ReplicaVersions) -> str:
     return f"{', '.join(down)} did not reply{others}"
 
 
-def _eventual(stats: Stats, versions: ReplicaVersions) -> str:
-    """Describe the results that a default read can have: the newest among its coordinator and any R - 1 others."""
-    r = stats["default_read"]["r"]
-    reached = stats["default_read"]["replicas"]
-    read = f"get (R={r})"
+def _eventual(stats: Stats, field: str, versions: ReplicaVersions) -> str:
+    """Describe the results of the read in `field`: the newest among its coordinator and any R - 1 others."""
+    r = stats[field]["r"]
+    reached = stats[field]["replicas"]
+    read = f"get (R={r})" if field == "default_read" else "get --consistency eventual"
     if len(reached) < r:
         return f"{read} fails: it reaches {len(reached)} of {len(stats['replicas'])} replicas"
     replicas = {replica["node"]: replica for replica in stats["replicas"]}
