@@ -167,6 +167,41 @@ def test_a_read_fails_while_it_cannot_settle_but_an_eventual_read_works():
     play(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("before", [None, 0])
+def test_reads_and_deletes_work_while_the_disks_have_no_room_to_repeat_a_write(before):
+    async def scenario(sim, kv):
+        if before is not None:
+            await kv.put("k", before)
+        sim.faults.fill_disk(*sim.nodes)
+        await asyncio.sleep(2)
+        saved = str(kv.new_operation_id(timeout=60))
+        with pytest.raises(kvclient.OutcomeUnknown):
+            await kv.put("k", 1, operation_id=saved)
+        item = await kv.get("k")
+        assert (item and item.value) == before
+        await kv.delete_prefix("k")
+        sim.faults.heal()
+        await asyncio.sleep(2)
+        with pytest.raises(kvclient.EtagMismatch):
+            await kv.put("k", 1, operation_id=saved)
+
+    play(scenario)
+
+
+@pytest.mark.slow
+def test_a_listing_settles_more_writes_than_fit_into_one_timeout():
+    async def scenario(sim, kv):
+        sim.faults.pause(*sim.nodes)
+        await asyncio.gather(*(kv.put(f"k{number}", 1) for number in range(1500)), return_exceptions=True)
+        await lose_requests(sim)
+        sim.faults.slow(*sim.nodes, delay=0.05)
+        await asyncio.sleep(2)
+        assert await kv.count(timeout=1) == 0
+
+    play(scenario)
+
+
 async def unsent_put(sim, kv):
     saved = kv.new_operation_id(timeout=60)
     sim.faults.pause(*sim.nodes)

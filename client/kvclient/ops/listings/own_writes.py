@@ -17,7 +17,7 @@ from typing import Final
 
 from kvclient.consistency import ONE_REPLICA, ReadPlan
 from kvclient.errors import DeadlineExceeded, KvError
-from kvclient.ops.requests.batch import each
+from kvclient.ops.requests.batch import IN_FLIGHT_MAX, each
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.read import read_body
 from kvclient.options import store_prefix
@@ -59,8 +59,9 @@ class OwnWrites:
         """Before a listing of a majority, settle the client's unknown writes under `prefix` (R281)."""
         context = self._context
         writes = context.unsettled(self._prefix + prefix.encode(), plan.strong, plan.r, is_prefix=True)
-        if writes:
-            await context.settle(writes, context.loop.time() + self._timeout_s)
+        # An outage can leave thousands, so each batch gets the whole timeout, as each page of the listing does.
+        for first in range(0, len(writes), IN_FLIGHT_MAX):
+            await context.settle(writes[first : first + IN_FLIGHT_MAX], context.loop.time() + self._timeout_s)
 
     def version(self, key: str) -> Version:
         """Return the highest version of `key` that the caller has seen, or NO_VERSION."""

@@ -8,7 +8,8 @@ So the read first sends a write under the same operation id, whose outcome is fi
     can retry with the id      repeats     the same write, which that retry then finds applied
     cannot                     cancels     a delete whose condition never holds, which uses up the id
 
-The id of a call that has timed out has expired, so repeating it applies nothing new.
+The id of a call that has timed out has expired, so repeating it applies nothing new. Full disks accept a
+delete but no value (R68), so a read then cancels every write.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from kvclient.ops.requests.mutation import Mutation, cancellation
 from kvclient.ops.requests.retry import Failover, left_ms
 from kvclient.ops.requests.write_attempts import cause_of_doubt
 from kvclient.state.unknown_writes import UnknownWrite
+from kvclient.wire.status import DISK_FULL
 
 
 async def settle(context: ClientContext, writes: Sequence[UnknownWrite], deadline_s: float) -> None:
@@ -72,7 +74,9 @@ async def _settle_once(context: ClientContext, deadline_s: float, write: Unknown
 
 async def _settle(context: ClientContext, write: UnknownWrite, deadline_s: float) -> None:
     cancel = cancellation(write.names[0])
-    if write.change is not None and await _is_decided(context, write.change, write.operation, deadline_s):
+    # A write that has no room would fail every read of its key, even the listing of a delete that frees space.
+    may_repeat = write.change is not None and not any(_lacks_room(context, name) for name in write.names)
+    if may_repeat and await _is_decided(context, write.change, write.operation, deadline_s):
         return
     if await _is_decided(context, cancel, write.operation, deadline_s):
         return
@@ -81,6 +85,13 @@ async def _settle(context: ClientContext, write: UnknownWrite, deadline_s: float
     now_ms = link.clock.time_ms(context.loop.time())
     fresh = OperationId(runtime.random_bytes(SERIES_BYTES), 1, now_ms, now_ms + left_ms(context, deadline_s))
     await _is_decided(context, cancel, fresh, deadline_s)  # if even this is forbidden, reads must still work
+
+
+def _lacks_room(context: ClientContext, name: bytes) -> bool:
+    """Return whether full disks leave too few replicas of the key `name` to store a value."""
+    links = context.router.replicas(name)
+    full = sum(link.health.degraded == DISK_FULL for link in links)
+    return full > 0 and len(links) - full < context.router.table.settings_for(name).majority
 
 
 async def _is_decided(context: ClientContext, change: Mutation, operation: OperationId, deadline_s: float) -> bool:
