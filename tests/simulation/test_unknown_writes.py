@@ -202,6 +202,28 @@ def test_a_listing_settles_more_writes_than_fit_into_one_timeout():
     play(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("busy", [0, 900], ids=["sent", "unsent"])
+def test_a_cancelled_update_does_not_land_with_its_batch_after_a_read_has_missed_it(busy):
+    # Two updates share a write, which may have to wait behind other writes of the key. One of them is cancelled.
+    async def scenario(sim, kv):
+        outdated = (await kv.put("k", -1)).etag
+        sim.faults.slow(*sim.nodes, delay=0.05)
+        await asyncio.sleep(1)
+        await kv.update("k", lambda _: 0)  # the next batch needs no read
+        others = asyncio.gather(*(kv.delete("k", etag=outdated) for _ in range(busy)), return_exceptions=True)
+        await asyncio.sleep(0.001)
+        cancelled, kept = (asyncio.create_task(kv.update("k", lambda n, by=by: n + by)) for by in (100, 1))
+        await asyncio.sleep(0.001)
+        cancelled.cancel()
+        await asyncio.wait([cancelled])
+        read = await kv.get("k")
+        await asyncio.gather(kept, others)
+        assert (await kv.get("k")).value == (101 if read.value >= 100 else 1)
+
+    play(scenario)
+
+
 async def unsent_put(sim, kv):
     saved = kv.new_operation_id(timeout=60)
     sim.faults.pause(*sim.nodes)

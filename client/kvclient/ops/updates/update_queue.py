@@ -223,8 +223,8 @@ class _KeyQueue:
                 self._context, change, _longest_left_s(writers), named=partial(_assign_ids, writers)
             )
         except KvError as error:
-            if any(map(_has_expired_unsent, writers)):
-                # Nothing was sent, so the other calls can run again without the expired call's change.
+            if any(map(_has_ended_unsent, writers)):
+                # Nothing was sent, so the other calls can run again without the change of the call that has ended.
                 self._requeue(batch)
                 return
             for call in writers:
@@ -294,9 +294,12 @@ def _longest_left_s(calls: list[Update]) -> float:
     return max(map(Update.left_s, calls))
 
 
-def _has_expired_unsent(call: Update) -> bool:
-    """Return whether `call` was reported as not applied while its batch waited to be sent."""
-    return call.operation_id is None and call.outcome.done() and not call.outcome.cancelled()
+def _has_ended_unsent(call: Update) -> bool:
+    """Return whether `call` has expired, or was cancelled, while its batch waited to be sent.
+
+    Its change must not be sent. The caller was told that it is not applied, or may have read the key since (R281).
+    """
+    return call.operation_id is None and call.outcome.done()
 
 
 def _assign_ids(calls: list[Update], operation_id: OperationId) -> None:
@@ -304,10 +307,10 @@ def _assign_ids(calls: list[Update], operation_id: OperationId) -> None:
 
     The last call gets `LAST_PART`, so that its retry knows that the key shows its result (R283).
 
-    Raises DeadlineExceeded, which prevents the write, if it contains the change of an expired call (R21).
+    Raises DeadlineExceeded, which prevents the write, if it contains the change of a call that has ended (R21).
     """
     for call in calls:
-        if _has_expired_unsent(call):
+        if _has_ended_unsent(call):
             raise call.late()
     for part, call in enumerate(calls, 1):
         call.operation_id = operation_id._replace(part=LAST_PART if call is calls[-1] else part)
