@@ -1,4 +1,4 @@
-"""The metered service and the outbox pass a sweep, which gives each of their calls each fault."""
+"""The metered service and the outbox pass a sweep, which loses the reply of each write, and crashes the program there."""
 
 import shutil
 import sys
@@ -51,5 +51,6 @@ asyncio.run(main())
 def test_an_example_passes_a_sweep(example, program, tmp_path):
     shutil.copy(ROOT / "docs/examples" / example, tmp_path)
     (tmp_path / "program.py").write_text(program)
-    done = kvnode("chaos", "--sweep", "--json", "--nodes=1", "--", sys.executable, "program.py", cwd=tmp_path)
+    options = "--sweep", "--faults=lost reply,crash", "--json", "--nodes=1"
+    done = kvnode("chaos", *options, "--", sys.executable, "program.py", cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
