@@ -1,4 +1,4 @@
-"""The metered service and the outbox pass a sweep, which loses the reply of each write, and crashes the program there."""
+"""The metered service and the outbox pass a sweep that loses the reply of each write, or crashes the program."""
 
 import shutil
 import sys

@@ -160,7 +160,11 @@ class Summary(msgspec.Struct, omit_defaults=True):
 
     def stats(self) -> dict[str, Any]:
         """Return the summary as a dictionary for `--json` output."""
-        return {"keys": self.keys, **msgspec.to_builtins(self)}
+        settings = {
+            name: {"r": MAJORITY, **table} if table.get("w") == MAJORITY else table  # the file omits that default
+            for name, table in self.settings.items()
+        }
+        return {"keys": self.keys, **msgspec.to_builtins(self), "settings": settings}
 
     def describe_keys(self) -> str:
         """Return the key counts as human-readable text, without the fencing token counters."""
