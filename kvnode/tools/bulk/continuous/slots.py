@@ -71,6 +71,11 @@ def erase(db: sqlite3.Connection, ids: Sequence[int]) -> None:
         db.executemany(f"INSERT INTO free_slots SELECT length(record), id FROM {table} WHERE id = ?", rows)
 
 
+def has_free(db: sqlite3.Connection) -> bool:
+    """Return whether any slot is free."""
+    return bool(db.execute("SELECT 1 FROM free_slots LIMIT 1").fetchall())
+
+
 def free_bytes(db: sqlite3.Connection) -> int:
     """Return the space that the free slots take. The call reads their whole list."""
     return int(db.execute("SELECT total(size + ?) FROM free_slots", (_ROW_BYTES,)).fetchone()[0])

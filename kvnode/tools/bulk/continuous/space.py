@@ -1,7 +1,8 @@
 """The free space beside a continuous backup, and the reserve that lets the follower erase on a full disk.
 
 Erasing writes zeros through SQLite's log, so it needs space before it frees any. `FILE-reserve` holds that space, and
-is emptied while the follower erases on a tight disk. The file grows only while the reserve is whole.
+is emptied while the follower erases on a tight disk, or writes a point into the space that erasing has freed. The file
+grows only while the reserve is whole.
 """
 
 from __future__ import annotations

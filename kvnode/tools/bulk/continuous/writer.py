@@ -67,6 +67,7 @@ def opened(path: Path) -> Iterator[Writer]:
             reserve = Path(f"{real}-reserve")
             space = Space(real, stack.enter_context(files.open_own(reserve)))
             space.release_if_tight()  # SQLite needs room for the index of its log
+            stack.callback(_refill, space)  # after SQLite has removed its log
             if not real.exists():
                 _create(real)
             for each in (real, lock_path(real), reserve, *_logs(real)):  # a copy may have been given other permissions
@@ -82,6 +83,11 @@ def opened(path: Path) -> Iterator[Writer]:
             writer = Writer(path, db, space)
             space.record_bytes_max = writer.recall(layout.RECORD_BYTES_MAX, int) or 0
         yield writer
+
+
+def _refill(space: Space) -> None:
+    with suppress(OSError):  # the folder may be gone, and the points do not depend on the reserve
+        space.refill()
 
 
 def _logs(path: Path) -> list[Path]:
@@ -150,6 +156,8 @@ class Writer:
         assert is_whole or (self.newest is not None and self.newest.scope.stores == scope.stores)
         with self._transaction():
             with layout.writing(self.path):
+                if slots.has_free(self._db) or layout.pragma(self._db, "freelist_count"):
+                    self.space.release_if_tight()  # the point may fit into the file, but needs room for its log
                 self._db.execute("DELETE FROM seen")
             draft = Draft(self.path, self._db, self.space, self.newest, scope, is_whole=is_whole)
             try:

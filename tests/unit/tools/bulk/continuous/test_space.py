@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from support.continuous_files import add_point, history
 
 from kvnode.tools.admin import output
-from kvnode.tools.bulk.continuous import extraction, layout, reader, slots, upkeep, writer
+from kvnode.tools.bulk.continuous import extraction, layout, reader, slots, space, upkeep, writer
 from kvnode.tools.bulk.continuous.layout import CannotWrite
 from kvnode.tools.bulk.continuous.upkeep import Upkeep
 from kvnode.tools.bulk.continuous.verification import verify
@@ -132,6 +132,24 @@ def test_a_shorter_keep_frees_a_disk_without_a_free_byte(disk, log, size, count,
             tidy(file, keep_s=1)
         assert verify(file.reader).damage == ""
     assert history(path)[-1] == last
+
+
+def test_points_reuse_the_space_of_a_file_that_cannot_shrink_on_a_full_disk(disk):
+    # The kept values are larger than the reserve, so there is no room to rewrite this file of release 0.13.
+    as_release_13_creates_it(path := disk.path / "shop.db")
+    steady = documents(0, 20_000, 80, word="steady")
+    with writer.opened(path) as file, suppress(CannotWrite):
+        for turn in range(1000):
+            add_point(file, steady | documents(turn, 8000))
+            tidy(file, WEEK_S)
+    disk.fill(leave_bytes=64 << 10)  # the reserve can be refilled, and then leaves no room for the log
+    with writer.opened(path) as file:
+        file.check()
+        for turn in range(10):
+            tidy(file, keep_s=1)
+            add_point(file, last := steady | documents(turn, 8000))
+    assert history(path)[-1] == last
+    assert path.with_name("shop.db-reserve").stat().st_size > space.RESERVE_BYTES_MIN
 
 
 def test_a_point_is_refused_if_its_log_would_fit_but_the_file_could_not_grow(disk):
