@@ -12,7 +12,7 @@ from pathlib import Path
 from threading import Event
 
 import pytest
-from support.continuous_files import add_point
+from support.continuous_files import INTERVAL_MS, SCOPE, START_MS, add_point, page
 from support.real_clusters import RealCluster
 
 import kvclient.sync
@@ -134,6 +134,17 @@ def test_one_preview_undoes_a_tenant_in_several_stores_and_deletes_only_on_reque
             kv.store(name).delete_many(["acme/1", "acme-2/1"])
         assert restore(*chosen).returncode == 0
         assert everything() == [{"acme/1": "good", "acme-2/2": "new"}] * 3
+
+
+def test_a_finished_store_leaves_the_progress_of_an_unfinished_one(new_cluster, tmp_path: Path) -> None:
+    path = tmp_path / "shop.db"
+    with writer.opened(path) as file, file.drafting(SCOPE, is_whole=True) as draft:
+        draft.put(page({"too long" * 1000: 1}, "carts") | page({"a": 1}, "orders"))
+        draft.commit(START_MS, INTERVAL_MS)
+    words = ["restore", str(path), "--store=carts", "--store=orders", f"--progress={tmp_path / 'progress'}"]
+    with new_cluster("shop", nodes=1) as cluster:
+        assert (cluster.kvnode(*words).returncode, values(cluster, "orders")) == (2, {"a": 1})
+        assert "keeping the point of the interrupted restore" in cluster.kvnode(*words).stderr
 
 
 def test_a_partial_restore_without_only_counts_the_keys_that_it_has_left(new_cluster, tmp_path: Path) -> None:

@@ -249,7 +249,8 @@ def _write_point(source: Path, at: At | None, file: Path, stores: list[str] | No
 @click.option(
     "--progress",
     type=click.Path(path_type=Path),
-    help="File in which to save progress. Default: a .kvnode-restore file next to FILE, or for a pipe in TMPDIR.",
+    help="File in which to save progress; with several stores, each adds a suffix to the name. Default: a"
+    " .kvnode-restore file next to FILE, or in TMPDIR for a pipe and for a read-only or full disk.",
 )
 @json_option
 def restore(
@@ -286,6 +287,8 @@ def restore(
 
     With --store, the cluster may be in use. Only the missing keys of those stores are created, including those that
     were deleted on purpose since the backup. Other keys stay, locks are skipped, and no fencing token is lowered.
+    If a restore of several stores is interrupted, leave the finished stores out when you run it again. Otherwise they
+    are restored again, and --overwrite replaces what your programs have written there since.
 
     To undo bad writes and keep the good ones, save the output of --dry-run --jsonl, remove the lines of the keys to
     keep, and pass the file to --only. A key that has changed since is kept and reported, and the exit code is 3.

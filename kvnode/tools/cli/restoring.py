@@ -122,7 +122,8 @@ def _from_backup(request: Request, stack: ExitStack) -> Iterator[Report | PartRe
     elif parts:
         _check_types(cluster, summary, parts)
         for part in parts:
-            work = partial(restore_part, target=cluster.target, job=job, file=file, summary=summary, part=part)
+            own = _job_of(job, part, parts)
+            work = partial(restore_part, target=cluster.target, job=own, file=file, summary=summary, part=part)
             yield _with_newer_keys(cluster, cluster.run(work, is_bulk=True), file)
     else:
         yield cluster.run(lambda kv: run_restore(kv, cluster.target, job, file, summary), is_bulk=True)
@@ -153,7 +154,7 @@ def _from_point(request: Request, stack: ExitStack) -> Iterator[Report | PartRep
         return report
 
     async def restore_one(part: Part, kv: Kv) -> PartReport:
-        done = await restore_part(kv, cluster.target, job, file, summary, part)
+        done = await restore_part(kv, cluster.target, _job_of(job, part, parts), file, summary, part)
         if done.run.is_complete and part.selects(TOKENS):
             await from_point.raise_counters(kv, {part.destination: counters[part.store]})
         return done
@@ -178,8 +179,17 @@ def _pin(request: Request, job: ImportJob, selection: Selection | None, parts: l
         return None if selection.point_ms is None else Pin(selection.point_ms, selection.name, is_preview=True)
     if request.is_dry_run:
         return None
-    restored: list[Part | None] = [*parts] or [None]
-    return next(filter(None, (interrupted(job, request.cluster.target, part) for part in restored)), None)
+    target = request.cluster.target
+    if not parts:
+        return interrupted(job, target, None)
+    return next(filter(None, (interrupted(_job_of(job, part, parts), target, part) for part in parts)), None)
+
+
+def _job_of(job: ImportJob, part: Part, parts: list[Part]) -> ImportJob:
+    """Return the job for one of `parts`. With one file of --progress, each store would erase the others' progress."""
+    if job.progress is None or len(parts) == 1:
+        return job
+    return job._replace(progress=Path(f"{job.progress}{part.tag}"))
 
 
 def _read_selection(request: Request, stack: ExitStack, *, needs_point: bool) -> tuple[Selection | None, list[Part]]:
