@@ -69,7 +69,7 @@ groups:
           description: Run `kvnode usage --store NAME` to see its largest keys. Delete keys, or raise its bytes_max.
           runbook: docs/how-to/monitor.md#kvnodestorenearbudget
       - alert: KvnodeHealingStuck
-        expr: kvnode_hints > 0 or kvnode_tombstones_blocked > 0 or kvnode_ring_changing == 1
+        expr: kvnode_hints > 0 or kvnode_tombstones_blocked > 0 or kvnode_purge_late_seconds > 600 or kvnode_ring_changing == 1
         for: 1h
         labels: {severity: warning}
         annotations:

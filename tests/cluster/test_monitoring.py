@@ -157,6 +157,7 @@ TROUBLES = [
     ("KvnodeDiskFilling", "kvnode_disk_free_bytes", "9000000000-50000000x70"),
     ("KvnodeStoreNearBudget", "kvnode_store_budget_used_ratio.*counters", "0.95x70"),
     ("KvnodeHealingStuck", "kvnode_hints{", "5x70"),
+    ("KvnodeHealingStuck", "kvnode_purge_late_seconds", "700x70"),
     ("KvnodeBackupStale", "kvnode_last_backup", "-100000x70"),
     ("KvnodeContinuousBackupStale", "kvnode_last_point", "3000x70"),
     ("", "kvnode_last_point", "1+60x70"),

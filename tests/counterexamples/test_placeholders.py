@@ -92,7 +92,7 @@ def test_a_hinted_put_arrives_after_the_purge() -> None:
 CASES = [
     Case("R38", a_hinted_put_does_not_restart_the_versions_early, mutants.a_hint_ignores_the_purge),
     Case("R205", a_discarded_result_deletes_nothing, mutants.a_discarded_result_leaves_a_tombstone),
-    Case("R205", a_result_is_stored_once_all_replicas_have_the_placeholder, mutants.an_anchor_proves_nothing),
+    Case("R205", a_result_is_stored_once_all_replicas_have_the_placeholder, mutants.a_placeholder_has_a_grace_period),
     Case(
         "R38",
         a_put_under_an_intent_is_between_the_tombstone_and_the_transaction,

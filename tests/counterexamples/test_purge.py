@@ -30,7 +30,7 @@ from support.world import World, name_of
 
 from kvnode.server import messages as m
 from kvnode.server.repair.anti_entropy.responder import Delivery
-from scripts.harness.simulator.mutants import purge, repair, rounds
+from scripts.harness.simulator.mutants import hints, purge, repair, rounds
 
 
 def a_purge_keeps_the_promise() -> None:
@@ -46,7 +46,7 @@ def a_purge_keeps_the_promise() -> None:
     assert promises.messages, "A has not promised"
     removals.release()
     world.run()
-    assert all(removed_at(world, index) for index in (a, b, c))
+    assert removed_at(world, b)
     accepts = catch(world, m.Accept, source=c)
     promises.release()
     world.run()
@@ -116,6 +116,18 @@ def late_writes_are_refused() -> None:
     claim(world.hosts[a].node.acceptor.stale == 1, "the stale write was not counted")
 
 
+def a_hint_does_not_outlive_a_purge() -> None:
+    """R32, R37: a node that is no replica keeps a write with w="any" while the key is deleted and purged."""
+    world, a, b, c = purge_world(deleted=False, put_first=False, nodes=4)
+    (fallback,) = {0, 1, 2, 3} - {a, b, c}
+    with isolated(world, fallback):
+        write(world, b"late", fallback, w=0)
+        delete_and_purge(world, a)
+        assert absent_everywhere(world), "the tombstone is still there"
+    world.run(3.0)
+    stays_deleted(world, a, b)
+
+
 def tombstones_wait_for_late_writes() -> None:
     """R35: a write delayed for less than gc_grace must still find the tombstone that supersedes it."""
     world, a, b, _c, entries = late_write(is_purged=False)
@@ -183,7 +195,7 @@ def a_purged_base_is_not_a_missed_change() -> None:
         removals = catch(world, m.PURGE_REMOVE, source=a)
         settles.release()
         world.run()
-        removed = catch(world, m.BatchReply, source=b, target=a)
+        removed = catch(world, m.PurgeReply, source=b, target=a)
         removals.release()
         world.run()
         assert removed_at(world, b), "the tombstone is still there"
@@ -209,7 +221,7 @@ def a_purged_base_does_not_block_a_recreated_key() -> None:
     the key.
     """
     world, a, b, c, removals = purge_world_at_step(m.PURGE_REMOVE)
-    purged = catch(world, m.BatchReply, target=a)
+    purged = catch(world, m.PurgeReply, target=a)
     removals.release()
     world.run()
     assert removed_at(world, b), "the tombstone is still there"
@@ -299,6 +311,7 @@ CASES = [
     Case("R36, C11", a_purge_keeps_the_promise, purge.floor_ignores_promises),
     Case("R35", a_purge_needs_all_replicas, purge.purge_skips_unreachable_replicas),
     Case("R35", all_settle_before_one_removes, purge.purge_skips_settle_step),
+    Case("R32, R37", a_hint_does_not_outlive_a_purge, hints.hints_never_expire),
     Case("R37", late_writes_are_refused, purge.stale_writes_are_accepted),
     Case("R37", a_late_write_is_rejected_despite_a_neutral_record, purge.stale_writes_are_accepted),
     Case("R37", a_late_write_is_rejected_despite_a_neutral_record, purge.staleness_is_checked_only_for_absent_keys),
@@ -314,6 +327,7 @@ CASES = [
     Case("R36", a_floor_outlives_a_crash, purge.restart_loses_floors_and_promises),
     Case("R36", a_floor_outlives_a_crash, rounds.floors_are_ignored),
     Case("R176", a_floor_outlives_a_crash, repair.read_repair_ignores_the_floor),
+    Case("R36", a_floor_outlives_a_crash, purge.removal_raises_no_floor),
     Case("R12, R36", a_floor_outlives_a_crash, purge.commit_ignores_floor),
     Case("R38", read_repair_skips_a_settled_tombstone, purge.read_repair_spreads_settled_tombstones),
 ]

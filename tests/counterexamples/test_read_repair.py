@@ -124,7 +124,7 @@ def test_a_write_beside_a_settled_tombstone_is_repaired_without_that_tombstone()
     world = World(3, is_repair_held=True)
     catch(world, m.Entry, source=1)
     write(world, b"new", 1)
-    world.hosts[1].node.registers.commit_settled(world.row_key("k"), ballot(3), record(3, b""), world.now_ms())
+    world.hosts[1].node.registers.commit_settled(world.row_key("k"), ballot(3), record(3, b""))
     assert repairs_of_a_read(world) == 2
     assert [read_local(world, at) for at in range(3)] == [b"new"] * 3
 

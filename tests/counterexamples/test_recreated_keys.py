@@ -24,6 +24,7 @@ from support.world import World, name_of
 
 from kvclient.wire.values import body_version
 from kvnode.server import messages as m
+from scripts.harness.simulator.mutants import purge
 from scripts.harness.simulator.mutants import recreated_keys as mutants
 
 
@@ -36,7 +37,7 @@ def claim_everywhere(world: World, value: bytes) -> None:
 def half_removed() -> tuple[World, int, int, int]:
     """Return a world in which the primary keeps the settled tombstone of "k", which the others have removed."""
     world, a, b, c, removals = purge_world_at_step(m.PURGE_REMOVE)
-    replies = catch(world, m.BatchReply, target=a)
+    replies = catch(world, m.PurgeReply, target=a)
     removals.release()
     world.run()
     replies.stop()
@@ -44,8 +45,7 @@ def half_removed() -> tuple[World, int, int, int]:
     return world, a, b, c
 
 
-@pytest.mark.reaches("own-commit-below-floor")
-def a_create_survives_the_removal_at_its_coordinator() -> None:
+def test_a_create_survives_the_removal_at_its_coordinator() -> None:
     """C18."""
     world, _a, _b, c, removals = purge_world_at_step(m.PURGE_REMOVE)
     prepares = catch(world, m.PrepareBatch, source=c)
@@ -53,7 +53,7 @@ def a_create_survives_the_removal_at_its_coordinator() -> None:
     world.run()
     removals.release(target=c)
     world.run()
-    assert removed_at(world, c)
+    assert not removed_at(world, c), "it has promised the create's ballot"
     prepares.release()
     applied(world, created)
     claim(read_local(world, c) == b"first", "the coordinator reads its own write as absent")
@@ -62,6 +62,7 @@ def a_create_survives_the_removal_at_its_coordinator() -> None:
 
 
 @pytest.mark.reaches("fetched-record-below-floor", "read-repeated-above-floor")
+@pytest.mark.reaches("own-commit-below-floor")
 def a_put_builds_on_a_record_below_the_floor() -> None:
     """C18, for a replica that missed the record, and whose floor has risen since by the purge of another key."""
     world, a, _b, c = purge_world(put_first=False, deleted=False)
@@ -142,7 +143,7 @@ def a_proposal_does_not_revive_the_tombstone() -> None:
     claim(read_local(world, a) == b"new", "an existing key was read as absent")
 
 
-@pytest.mark.reaches("promise-delays-settle")
+@pytest.mark.reaches("settle-refused")
 def a_tombstone_is_not_removed_during_a_round() -> None:
     """R35: the retry of a failed condition records its outcome in the tombstone that it found unsettled."""
     world, _a, b, c, settles = purge_world_at_step(m.PURGE_SETTLE)
@@ -207,14 +208,13 @@ CASES = [
         a_strong_read_finds_a_put_that_was_versioned_on_a_purged_default_delete,
         mutants.absent_key_folds_only_flagged_entries,
     ),
-    Case("R12", a_create_survives_the_removal_at_its_coordinator, mutants.own_commit_ignores_floor),
     Case("R12", a_put_builds_on_a_record_below_the_floor, mutants.own_commit_ignores_floor),
     Case("R7", a_later_put_beats_one_on_the_settled_tombstone, mutants.purged_base_is_rejected),
     Case("R7, R25", a_version_from_before_the_removal_stays_valid, mutants.purged_base_is_rejected),
     Case("R38", a_fold_does_not_supersede_the_next_put, mutants.fold_inherits_settled_ballot),
     Case("R8", a_settled_replica_stores_a_put_on_the_recreated_key, mutants.settled_tombstone_supersedes_entries),
     Case("R38", a_proposal_does_not_revive_the_tombstone, mutants.accept_unsettles_tombstone),
-    Case("R35", a_tombstone_is_not_removed_during_a_round, mutants.settling_ignores_recent_promises),
+    Case("R35", a_tombstone_is_not_removed_during_a_round, purge.purge_ignores_later_promises),
     Case("R12", a_late_commit_of_the_tombstone_is_rejected_beside_a_proposal, mutants.proposal_lifts_the_floor),
     Case("R38", a_reply_does_not_outrank_a_put_that_the_replica_lacks, mutants.settled_tombstone_is_exposed),
     Case("R80", a_watch_ends_when_its_tombstone_is_purged, mutants.watch_waits_for_a_greater_version),

@@ -434,7 +434,7 @@ def an_interrupted_purge_ends_in_the_new_ring(*, is_primary_new: bool, is_settle
     claim(all(removed_at(world, index) for index in world.owners("k")), "the tombstone is never purged")
 
 
-def a_new_replica_ends_a_purge() -> None:
+def test_a_new_replica_ends_a_purge() -> None:
     an_interrupted_purge_ends_in_the_new_ring(is_primary_new=False)
 
 
@@ -454,7 +454,7 @@ def the_last_copy_of_a_tombstone_is_purged(bytes_max: int = 0) -> None:
     applied(world, world.delete("k", a, timeout_ms=100))
     removals = catch(world, m.PURGE_REMOVE)
     removals.wait()
-    replies = catch(world, m.BatchReply, target=a)
+    replies = catch(world, m.PurgeReply, target=a)
     removals.release()
     world.run()
     replies.stop()
@@ -542,9 +542,8 @@ CASES = [
     Case("R42", an_old_row_does_not_come_back_to_a_partition_that_was_once_emptied, mutants.emptied_stays_empty),
     Case("R42", a_late_commit_does_not_bring_back_a_dropped_row, mutants.dropped_row_is_read_until_its_removal),
     Case("R42", nothing_is_purged_while_a_ring_is_joint, mutants.purge_runs_during_joint_ring),
-    Case("R42", a_new_replica_ends_a_purge, mutants.settled_tombstones_are_never_anchored_again),
     Case("R35", the_last_copy_of_a_tombstone_is_purged, mutants.only_the_primary_finishes_a_purge),
-    Case("R42", a_new_primary_ends_a_purge, mutants.settled_tombstones_are_never_anchored_again),
+    Case("R42", a_new_primary_ends_a_purge, mutants.settled_tombstones_are_never_replaced),
     Case(
         "R42",
         a_streamed_tombstone_does_not_supersede_a_late_write,

@@ -231,8 +231,8 @@ def a_streamed_tombstone_does_not_undo_its_removal() -> None:
     a, b, c = world.owners("k")
     put(world, b"old", a, timeout_ms=100)
     catch(world, m.PURGE_REMOVE, target=b)
-    # Its row walk skips a key that is tracked. Otherwise it would finish the purge itself (R35).
-    world.hosts[b].node.background.purge._queue.track(world.row_key("k"))
+    # Its row walk skips a key that is busy. Otherwise it would finish the purge itself (R35).
+    world.hosts[b].node.background.purge._busy.add(world.row_key("k"))
     delete_and_purge(world, a)
     assert removed_at(world, c)
     state = world.register(b, "k").durable

@@ -20,18 +20,18 @@ from kvnode.core.model import crdt
 from kvnode.core.model.crdt import DELETES, CrdtOp, Origin
 from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS
 from kvnode.core.model.hlc import writer_id
-from kvnode.core.model.operation import ACCEPT_AGAIN, ANCHOR, CHECK_NONE, Edit, Operation, identity_read
+from kvnode.core.model.operation import ACCEPT_AGAIN, CHECK_NONE, REWRITE, Edit, Operation, identity_read
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
 from kvnode.core.model.version import ABSENT_VERSION, ballot_ms, version_timestamp
 from kvnode.core.paxos.proposer import CachedPromise, Next, ReplicaState, Round
 from kvnode.core.paxos.register import Register, Verdict, remaining_overlay, visible_body
+from kvnode.core.purge_plan import COMMIT_DELAY_MS, ripe_ms
 from kvnode.core.quorum import Quorums, Voters
 from kvnode.server.messages import ADD, PUT, REMOVE
 
 MS = 1_000_000
 GRACE_MS = 1000
 NODES = range(3)
-HORIZON = ballot(0, ms=1 << 40)
 
 
 class Violation(Exception):
@@ -109,7 +109,7 @@ class Replica:
         return Origin(writer_id(node_id, self.incarnation), writer_id(node_id, self.since), timestamp)
 
     def state(self) -> ReplicaState:
-        _, *visible, _ = self.register.durable
+        _, *visible = self.register.durable
         return ReplicaState(*visible, self.register.floor if self.register.is_absent else NO_BALLOT)
 
 
@@ -198,11 +198,11 @@ class Schedule:
         now_ms = MS + self.now
         if identity:
             op = DELETES[self.tag]
-            operation = identity_read(identity, len(NODES) if identity == ANCHOR else 0, now_ms, 5, lambda result: None)
+            operation = identity_read(identity, 0, now_ms, 5, lambda result: None)
         else:
             edit = Edit(CHECK_NONE, NO_VERSION, b"", 0, crdt_op=op)
             operation = Operation((edit,), b"%08d" % self.now, 1, 1, 0, now_ms, now_ms + GRACE_MS)
-        cached, coordinator.cached = None if identity == ANCHOR else coordinator.cached, None
+        cached, coordinator.cached = None if identity == REWRITE else coordinator.cached, None
         ballots = [
             ballot(2 * self.now, coordinator.node + 1, now_ms),
             ballot(2 * self.now + 1, coordinator.node + 1, now_ms),
@@ -289,7 +289,7 @@ class Schedule:
 
     def choose(self, coordinator: Replica, round_: Round) -> None:
         self.check_result(round_, round_.record.body, round_.ballot)
-        if round_.operations[0].identity == ANCHOR:
+        if round_.operations[0].identity == REWRITE:
             self.purge = self.purge or self.purge_steps(round_)
         else:
             coordinator.cached = round_.cached_promise()
@@ -301,9 +301,9 @@ class Schedule:
 
     # -- Purge (R35)
 
-    def delete_and_anchor(self, coordinator: Replica) -> None:
-        """Delete the key with no concurrent activity, let its deduplication table expire, and anchor the tombstone."""
-        for op, identity in ((DELETES[self.tag], 0), (None, ANCHOR)):
+    def delete_and_purge(self, coordinator: Replica) -> None:
+        """Delete the key with no concurrent activity, let its deduplication table expire, and begin its purge."""
+        for op, identity in ((DELETES[self.tag], 0), (None, REWRITE)):
             self.exchange()
             self.now += KEEP_AFTER_DEADLINE_MS + GRACE_MS
             self.round(coordinator, identity, op)
@@ -320,30 +320,33 @@ class Schedule:
 
     def purge_steps(self, round_: Round) -> Iterator[None]:
         """Run the three purge steps, yielding so that other events can interleave. Any replica may abort the purge."""
-        ballot, body = round_.anchor(), round_.record.body
-        if not ballot:
+        body = round_.record.body
+        if not body_is_absent(body):
             return
         for actor, last in decode(body_content(body)).seen.items() if body_content(body) else ():
             self.purged[actor] = max(last, self.purged.get(actor, 0))
         for replica in self.replicas:
             self.commit(replica, round_)
             yield
-        steps: list[Callable[[Register], Verdict]] = [
-            lambda register: register.anchor(ballot, self.now + 1),
-            lambda register: register.settle(ballot, self.now + 1, GRACE_MS),
-        ]
-        for step in steps:
+        self.now += COMMIT_DELAY_MS + GRACE_MS + 1  # no replica has dropped an entry since its commit above
+        batch = ballot(2 * self.now, 9, MS + self.now)
+
+        def promise(register: Register) -> Verdict:
+            is_ripe = register.holds_just(round_.ballot) and ripe_ms(register.latest, GRACE_MS) <= ballot_ms(batch)
+            return register.promise_purge(batch) if is_ripe else Verdict.MISMATCH
+
+        for step in (promise, lambda register: register.settle(batch)):
             for replica in self.replicas:
-                if step(replica.register) not in (Verdict.DONE, Verdict.REPEAT):
+                if step(replica.register) is not Verdict.DONE:
                     return
+                self.lineage[batch] = self.lineage[round_.ballot]
                 replica.put()
                 replica.sync()
                 yield
-            self.now += GRACE_MS + 1
         for replica in self.replicas:
-            if replica.register.remove(ballot, HORIZON) is Verdict.DONE:
+            if replica.register.remove(batch) is Verdict.DONE:
                 replica.register.pins += 1
-                replica.register.on_removed()
+                replica.register.on_durable(EMPTY_KEY_STATE)
                 replica.rows, replica.disk = [], EMPTY_KEY_STATE
             yield
 
@@ -367,7 +370,7 @@ class Schedule:
         elif dice < 0.90:
             replica.crash(rng.randint(0, 3))
         elif self.purge is None and dice < 0.92:
-            self.delete_and_anchor(replica)
+            self.delete_and_purge(replica)
         elif self.purge is not None and next(self.purge, self) is self:
             self.purge = None
         self.now += 1

@@ -64,7 +64,7 @@ def make_states(intent: bytes) -> dict[str, KeyState]:
     renewed = _record(version_successor(expired.version), b"brief", _LATER_MS)
     tombstone = _record(version_strong(ballot(50), 0), None)
     first, second, deleted = _committed(10, one), _committed(20, two), _committed(50, tombstone)
-    settled = _committed(60, tombstone)._replace(settled=True, anchored_ms=_PAST_MS)
+    settled = _committed(60, tombstone)._replace(settled=True)
     return {
         "absent": EMPTY_KEY_STATE,
         "eventual put": EMPTY_KEY_STATE._replace(overlay=_entry(0, 1, b"a")),

@@ -22,7 +22,7 @@ from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_make
 from kvnode.core.model.row_key import partition_of
 from kvnode.core.model.version import ballot_make, version_base_ballot, version_eventual, version_strong
-from kvnode.core.paxos.register import Digest, Register, Verdict
+from kvnode.core.paxos.register import Digest, Register
 from kvnode.server import messages as m
 from kvnode.server.cluster.validation import parse_promise, to_key_state
 from kvnode.server.coordinator.count import count_keys
@@ -155,14 +155,16 @@ class Replica:
     def purge(self) -> None:
         """Take a tombstone through the three steps of its purge, and let a peer read it after each."""
         for key, plain in list(self.plain.items())[-6:]:
-            ballot = plain.latest.committed_ballot
-            if plain.latest.committed.body and plain.anchor(ballot, self._now_ms) is Verdict.DONE:
-                for step in (m.PURGE_ANCHOR, m.PURGE_SETTLE, m.PURGE_REMOVE):
-                    self.ask(m.PurgeBatch(-1, EPOCH, step, [(key, ballot)]))
+            known = plain.latest.committed_ballot
+            if plain.latest.committed.is_tombstone and plain.holds_just(known):
+                self._pass_ms(self.node.view.settle_after_ms(key) + 10_000)
+                self.drain()
+                ballot = self._ballot()
+                for step in (m.PURGE_PROMISE, m.PURGE_SETTLE, m.PURGE_REMOVE):
+                    self.ask(m.PurgeStep(1, EPOCH, step, ballot, [(key, known)]))
                     for _ in range(self.rng.randrange(3)):
                         self.step_disk()
                         self.ask(m.ReadBatch(-1, EPOCH, [(key,)]))
-                    self._pass_ms(self.node.view.settle_after_ms(key))
                 self.plain[key] = Register(EMPTY_KEY_STATE, NO_BALLOT)
                 return
 
@@ -292,7 +294,7 @@ def test_a_delta_gives_the_whole_state_on_its_own_row_and_changes_no_other(seed:
             for each, body in zip(ballots, bodies[:2], strict=False)
         )
         overlay = entry_make(bodies[2], absent=rng.random() < 0.5) if rng.random() < 0.5 else NO_ENTRY
-        return KeyState(promised, *accepted, *committed, overlay, rng.random() < 0.3, rng.randrange(3))
+        return KeyState(promised, *accepted, *committed, overlay, rng.random() < 0.3)
 
     def identity(state: KeyState) -> tuple[bytes, ...]:
         return state.promised, state.accepted_ballot, state.committed_ballot, state.overlay[1:45]

@@ -1,4 +1,4 @@
-"""A round that saves messages or work has the outcome of a general Paxos round (R19, R35, R149).
+"""A round that saves messages or work has the outcome of a general Paxos round (R19, R35).
 
 Each test plays the same cases in two worlds, of which one cannot use the shortcut.
 """
@@ -98,13 +98,13 @@ def test_a_condition_with_w_replicas_sees_a_write_that_only_one_of_them_has(cach
     assert (condition.kind, condition.value) == (m.Conflict, b"2")
 
 
-# -- the purge's own round
+# -- a batch of the purge
 
 PURGED = ("deleted", "delete proposed", "put 1, eventual delete", "put 1, expired eventual put", "expired")
 """The primary's states in which a purge has work."""
 
 
-def values_after_purge(local: str, position: int, *, has_own_round: bool) -> dict[str, bytes | None]:
+def values_after_purge(local: str, position: int) -> dict[str, bytes | None]:
     """Let the primary purge keys for which the peer at `position` has each state, and return the keys' values."""
     world = World(3, store=StoreConfig("default", replicas=3, gc_grace_s=60), is_repair_held=True)
     node, deleted = world.hosts[0].node, states()["deleted"]._replace(promised=ballot(55))
@@ -113,15 +113,13 @@ def values_after_purge(local: str, position: int, *, has_own_round: bool) -> dic
         "put after the delete": deleted._replace(committed_ballot=ballot(55), committed=_later_put(55)),
     }
     names = [name for name in held if "intent" not in name and may_coexist((local, name))]
-    if not has_own_round:
-        node.strong.ballots_for = lambda key, placement: None
     keys = dict(zip(names, (key for key in map(str, count()) if world.owners(key)[0] == 0), strict=False))
     for name, key in keys.items():
         is_on_a_quorum = held[name].committed_ballot > held[local].committed_ballot
         install(world, key, [held[name if at == position or (at and is_on_a_quorum) else local] for at in range(3)])
         node.registers.notify(world.row_key(key), EMPTY_KEY_STATE, held[local])
-    world.run(3.0)
-    assert local != "deleted" or world.register(0, keys["deleted"]).latest.anchored_ms, "no purge has begun"
+    world.run(70.0)
+    assert local != "deleted" or world.register(0, keys["deleted"]).is_absent, "no purge has run"
     finish(world, (reads := {name: world.get(key, 0, r=3) for name, key in keys.items()}).values())
     return {name: read.value for name, read in reads.items()}
 
@@ -133,8 +131,7 @@ def _later_put(number: int) -> Record:
 
 @pytest.mark.patches
 @pytest.mark.parametrize(("local", "position"), list(product(PURGED, (1, 2))))
-def test_the_purges_own_round_keeps_what_a_general_round_keeps(local: str, position: int) -> None:
-    own = values_after_purge(local, position, has_own_round=True)
-    assert own == values_after_purge(local, position, has_own_round=False)
+def test_the_purge_keeps_the_writes_that_its_primary_has_missed(local: str, position: int) -> None:
+    own = values_after_purge(local, position)
     assert (own["put after the delete"], own["deleted, eventual put"]) == (b"20", b"f")
     assert local != "expired" or own["renewed"] == b"brief", "a renewal that the primary has missed is lost"

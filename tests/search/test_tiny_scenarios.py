@@ -52,17 +52,16 @@ def test_each_row_of_the_table_makes_and_records_its_call(runner, name) -> None:
 @pytest.mark.parametrize(
     ("start", "before", "after"),
     [
-        (Start("anchoring"), "tombstone", "anchored"),
-        (Start("settling"), "anchored", "removed"),
-        (Start("settling", key="neighbour", level="eventual", nodes=4), "anchored", "removed"),
+        (Start("settling"), "tombstone", "removed"),
+        (Start("settling", key="neighbour", level="eventual", nodes=4), "tombstone", "removed"),
         (Start("purged", level="eventual"), "removed", "removed"),
     ],
 )
 @pytest.mark.patches
-def test_a_start_state_is_the_moment_before_its_step_of_the_purge(start, before, after) -> None:
+def test_a_start_state_is_the_moment_before_its_batch(start, before, after) -> None:
     def states():
         rows = cluster.rows(start.key).values()
-        return {"anchored" if row.anchored_ms else "tombstone" if row.committed.body else "removed" for row in rows}
+        return {"tombstone" if row.committed.body else "removed" for row in rows}
 
     cluster = Cluster(start)
     with closing(cluster.world):

@@ -199,7 +199,7 @@ async def test_expired_values_go_first_although_the_purge_has_not_removed_them(w
         await fill(store, range(6))
         await fill(store, range(6, 20), ttl=1)
         for host in world.hosts:
-            host.node.background.purge._running_bytes += 1 << 30  # the purge has no room for another value
+            host.node.background.purge._rounds_bytes += 1 << 30  # the purge has no room for another value
         await asyncio.sleep(1)
         assert await used(kv, "cache") > 0.6 * BUDGET
         await fill(store, range(20, 34))

@@ -151,7 +151,7 @@ async def test_tombstones_are_left_to_the_primary_and_stay_in_a_joint_ring(world
     stay_in_joint_ring(world)
     await asyncio.sleep(20)
     assert [host.node.usage.of("cache").tombstones for host in world.hosts] == [12] * 3
-    assert sum(host.node.background.purge.stats()["waiting"] for host in world.hosts) == 12
+    assert sum(host.node.background.purge.stats()["blocked"] for host in world.hosts) == 12
 
 
 @cluster()

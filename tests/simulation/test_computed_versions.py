@@ -13,9 +13,8 @@ import pytest
 import kvclient
 from kvclient.testing import Simulator
 from kvnode.config import StoreConfig, local
-from kvnode.core.paxos.register import Verdict
-from kvnode.server.messages import PURGE_STEPS
-from kvnode.server.replica.tombstones import Tombstones
+from kvnode.server.messages import PURGE_LATER, PURGE_STEPS
+from kvnode.server.repair.purge.steps import PurgeSteps
 from scripts.harness.simulator.mutants import computed_values as mutants
 
 pytestmark = pytest.mark.slow
@@ -26,16 +25,13 @@ simulate = Simulator(replace(CONFIG, stores={**CONFIG.stores, "cache": CACHE}))
 
 async def purge_until(step, nodes, patch):
     """Wait until a purge reaches `step`, which `nodes` then never perform."""
-    perform, reached = Tombstones._perform, []
+    perform, reached = getattr(PurgeSteps, f"_{step}"), []
 
-    def held(tombstones, number, key, *arguments):
-        if PURGE_STEPS[number] == step:
-            reached.append(key)
-            if tombstones._view.names[tombstones._view.local] in nodes:
-                return tombstones._registers.get(key), Verdict.TOO_EARLY
-        return perform(tombstones, number, key, *arguments)
+    def held(steps, register, *arguments):
+        reached.append(register.key)
+        return PURGE_LATER if steps._view.names[steps._view.local] in nodes else perform(steps, register, *arguments)
 
-    patch.setattr(Tombstones, "_perform", held)
+    patch.setattr(PurgeSteps, f"_{step}", held)
     while not reached:
         await asyncio.sleep(1)
     await asyncio.sleep(1)

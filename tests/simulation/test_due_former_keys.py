@@ -27,7 +27,7 @@ def config(*, hash_tags: bool) -> Config:
 @inside(lambda: serving(config(hash_tags=False)))
 async def test_a_restarted_node_drops_the_entry_of_a_former_row_key(world: SimWorld) -> None:
     # A node has indexed a key, which has been purged since. The empty store gets hash tags, which make that node the
-    # primary of the key's name in another partition. After a restart, the entry is due before the pruner finds it.
+    # primary of the key's name in another partition. After a restart, the entry is due before it is pruned.
     view = world.hosts[0].node.view
     tag = next(tag for tag in count() if view.of_partition("s", name_hash(b"s\0%d" % tag) % 16).owners[0] == 0)
     names = (b"s\0{%d}%d" % (tag, number) for number in count())
@@ -41,9 +41,10 @@ async def test_a_restarted_node_drops_the_entry_of_a_former_row_key(world: SimWo
     await world.serving()
     await asyncio.sleep(1)
     host = world.hosts[0]
-    host.node.background.purge._queue._index.add(key, host.clock.wall_ms() + 1000, holds_value=True)
+    host.node.background.purge.index.add(key, host.clock.wall_ms() + 1000)
+    host.node.background.purge.index.flush(0)
     await asyncio.sleep(0.5)
-    assert list(host.engine.scan_meta("due/value/"))
+    assert list(host.engine.scan_meta("due/"))
     await asyncio.sleep(2)
     assert not list(host.engine.scan_meta("due/"))
     assert host.node.background.purge.stats()["waiting"] == 0

@@ -28,7 +28,7 @@ async def send(world: SimWorld, kv: kvclient.Kv, request: m.Message) -> None:
 
 @pytest.mark.parametrize("gc_grace_s", [60, 100])
 @inside(lambda: serving(with_grace(80)))
-async def test_a_tombstone_follows_a_new_gc_grace_without_a_walk(world: SimWorld, gc_grace_s: int) -> None:
+async def test_a_tombstone_follows_a_new_gc_grace(world: SimWorld, gc_grace_s: int) -> None:
     purge = world.hosts[0].node.background.purge
     async with kvclient.connect(world.addresses) as kv:
         await kv.delete("k", w=1)
@@ -38,18 +38,18 @@ async def test_a_tombstone_follows_a_new_gc_grace_without_a_walk(world: SimWorld
     assert world.hosts[0].node.view.stores["default"].gc_grace_s == gc_grace_s
     await asyncio.sleep(gc_grace_s - 11)
     assert purge.purged == 0
-    await asyncio.sleep(5)
+    await asyncio.sleep(10)
     assert purge.purged == 1
 
 
 @inside(lambda: serving(replace(CONFIG, nodes=local(4).nodes, partitions=16, limits=Limits(scan_pause_s=5))))
 async def test_each_key_has_one_entry_at_its_primary_after_a_ring_change(world: SimWorld) -> None:
     def entries(index: int) -> int:
-        return len(list(world.hosts[index].engine.scan_meta("due/value/")))
+        return sum(packed.count(b"default\0") for _, packed in world.hosts[index].engine.scan_meta("due/"))
 
     async with kvclient.connect(world.addresses) as kv:
         await kv.put_many({str(number): "v" for number in range(40)}, ttl=40, raise_errors=True)
-        await asyncio.sleep(1)
+        await asyncio.sleep(2)
         assert entries(3) > 0
         await send(world, kv, m.ChangeMembership(0, "leave", world.hosts[3].name, "", 0, b""))
     await world.hosts[3].ended

@@ -136,7 +136,7 @@ async def keys_expire_without_a_write(world: SimWorld, kv: kvclient.Kv, points: 
     assert history(points.file.path)[-1] == {"renewed": 1}
 
 
-@scenario(whole=2)
+@scenario(replace(CONFIG, stores={"default": StoreConfig(gc_grace_s=60)}), whole=2)  # the value waits for its batch
 async def an_earlier_instant_revives_a_key(world: SimWorld, kv: kvclient.Kv, points: PointCheck) -> None:
     async def go_back(taken: ClusterSnapshot) -> None:
         taken.time_ms -= 60_000

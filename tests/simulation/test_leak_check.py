@@ -46,7 +46,7 @@ def test_every_counter_that_the_server_decrements_is_checked() -> None:
 
 def test_every_account_exists() -> None:
     """The check would silently skip the accounts of a renamed class."""
-    elsewhere = {"PurgePace.is_behind", "PurgePace.batches", "CachedRegister.pins"}
+    elsewhere = {"CachedRegister.pins"}
     assert (ACCOUNTS | OTHER_COUNTERS.keys()) - attributes()[0] == elsewhere
 
 
@@ -57,7 +57,8 @@ def drop_index(host: SimHost) -> None:
 
 def add_entry(host: SimHost) -> None:
     key = host.node.view.of(b"default\0gone").prefix + b"default\0gone"
-    host.node.background.purge._queue._index.add(key, host.clock.wall_ms() + 10**9, holds_value=True)
+    host.node.background.purge.index.add(key, host.clock.wall_ms() + 10**9)
+    host.node.background.purge.index.flush(0)
 
 
 LEAKS: dict[str, Callable[[SimHost], object]] = {
@@ -72,8 +73,8 @@ LEAKS: dict[str, Callable[[SimHost], object]] = {
 @inside(serving)
 async def test_a_leak_is_reported(world: SimWorld, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with kvclient.connect(world.addresses) as kv:
-        await kv.put("session", 1, ttl="365d")
-    await asyncio.sleep(5)
+        await kv.put("session", 1, ttl="3d")
+    await asyncio.sleep(6)
     await leak_check.check_leaks(world.members, is_whole=True, extra_s=0)
     LEAKS[message](world.owners(b"default\0session")[0])
     await asyncio.sleep(0.1)

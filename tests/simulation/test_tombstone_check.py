@@ -35,13 +35,10 @@ class Replicas:
         """Report a durable row on `replica` to the oracle."""
         self.oracle.on_durable(replica, KEY, key_state)
 
-    def anchor_and_settle(self, *, anchored: int = 3, settled: int = 3, after_ms: float = 2000) -> None:
-        """Anchor the tombstone on `anchored` replicas, and `after_ms` later settle it on `settled` replicas."""
-        self.anchored = self.tombstone._replace(anchored_ms=1)
-        self.settled = self.anchored._replace(settled=True)
-        for replica in range(anchored):
-            self.write(replica, self.anchored)
-        self.now_ms += after_ms
+    def settle(self, *, settled: int = 3, after_ms: int = 2000) -> None:
+        """Settle the tombstone on `settled` replicas, with a ballot that is `after_ms` later than its own."""
+        ballot = ballot_make((2 << 32) + (after_ms << 16), 1, 1, 9)
+        self.settled = self.tombstone._replace(promised=ballot, committed_ballot=ballot, settled=True)
         for replica in range(settled):
             self.write(replica, self.settled)
 
@@ -62,7 +59,7 @@ def as_accepted(key_state: KeyState) -> KeyState:
 
 def test_tombstone_settled_on_all_replicas_may_be_removed() -> None:
     replicas = Replicas()
-    replicas.anchor_and_settle()
+    replicas.settle()
     for replica in REPLICAS:
         replicas.write(replica, EMPTY_KEY_STATE)
     assert replicas.oracle.tombstones.count == 3
@@ -78,7 +75,7 @@ after_a_tombstone = pytest.mark.parametrize(
 @after_a_tombstone
 def test_a_replica_goes_back_only_from_a_settled_tombstone_to_a_placeholder(settled, version, is_allowed) -> None:
     replicas = Replicas()
-    replicas.anchor_and_settle(settled=settled)
+    replicas.settle(settled=settled)
     replicas.oracle.on_local_read(2, KEY, replicas.tombstone.committed.version, is_recovered=True, is_watch=False)
     with nullcontext() if is_allowed else pytest.raises(Violation, match="went backwards"):
         replicas.oracle.on_local_read(2, KEY, version, is_recovered=True, is_watch=False)
@@ -88,10 +85,10 @@ def test_a_replica_goes_back_only_from_a_settled_tombstone_to_a_placeholder(sett
 def test_only_a_placeholder_may_start_the_records_again_after_a_settled_tombstone(settled, version, is_allowed) -> None:
     """R38: a transaction's intent needs a record, and must not spread a settled tombstone again."""
     replicas = Replicas()
-    replicas.anchor_and_settle(settled=settled)
+    replicas.settle(settled=settled)
     absent = as_accepted(committed(3, b"")._replace(committed=Record(body_pack(version, 0, 3, b""), b"")))
     rows = [
-        (replicas.settled if replica < settled else replicas.anchored)._replace(
+        (replicas.settled if replica < settled else replicas.tombstone)._replace(
             promised=absent.promised, accepted_ballot=absent.accepted_ballot, accepted=absent.accepted
         )
         for replica in range(2)
@@ -101,43 +98,44 @@ def test_only_a_placeholder_may_start_the_records_again_after_a_settled_tombston
         replicas.write(1, rows[1])
 
 
-def test_settling_requires_all_replicas_to_have_anchored() -> None:
-    replicas = Replicas()
-    with pytest.raises(Violation, match="settled before all replicas anchored it"):
-        replicas.anchor_and_settle(anchored=2)
+@pytest.mark.parametrize(("content", "holders", "check"), [(b"", 2, "before all replicas had it"), (b"\0v", 3, "live")])
+def test_settling_requires_a_dead_record_on_all_replicas(content: bytes, holders: int, check: str) -> None:
+    replicas, later = Replicas(), committed(3, content)
+    for row in (as_accepted(later), later):
+        for replica in range(holders):
+            replicas.write(replica, row)
+    with pytest.raises(Violation, match=check):
+        replicas.settle(after_ms=1 << 18)
 
 
-def test_no_row_of_a_tombstone_that_was_streamed_as_settled_starts_a_grace_period() -> None:
-    """R42. The new replica writes its row again for a promise, before a slow disk has settled the tombstone."""
+def test_no_record_may_be_chosen_below_a_settled_tombstone() -> None:
     replicas = Replicas()
-    replicas.anchor_and_settle(settled=2)
-    streamed = replicas.settled._replace(anchored_ms=int(replicas.now_ms))
-    replicas.write(3, streamed)
-    replicas.write(3, streamed._replace(promised=ballot_make(3 << 32, 1, 1, 3)))
-    replicas.write(2, replicas.settled)
-    assert replicas.oracle.rows_of(2) == {KEY: replicas.settled}
+    replicas.settle(settled=1, after_ms=1 << 18)
+    replicas.write(1, as_accepted(committed(3, b"\0v")))
+    with pytest.raises(Violation, match="chosen below a purge"):
+        replicas.write(2, as_accepted(committed(3, b"\0v")))
 
 
 def test_settling_requires_gc_grace_to_have_passed() -> None:
     replicas = Replicas()
     with pytest.raises(Violation, match="settled before gc_grace"):
-        replicas.anchor_and_settle(after_ms=1999)
+        replicas.settle(after_ms=1999)
 
 
-def test_a_new_replica_starts_no_grace_period_if_it_is_sent_the_unsettled_tombstone_first() -> None:
+def test_a_new_replica_may_be_sent_the_unsettled_tombstone_first() -> None:
     """R42: of the two old replicas that stream to it, only one has settled the tombstone."""
     replicas = Replicas()
-    replicas.anchor_and_settle(settled=1)
+    replicas.settle(settled=1)
     replicas.write(3, replicas.tombstone)
-    replicas.write(3, replicas.settled._replace(anchored_ms=int(replicas.now_ms)))
-    assert replicas.oracle.tombstones.is_settled(KEY, replicas.tombstone.committed_ballot)
+    replicas.write(3, replicas.settled)
+    assert replicas.oracle.tombstones.is_settled(KEY, replicas.settled.committed_ballot)
 
 
 def test_removal_does_not_wait_for_the_copy_of_a_node_whose_join_was_aborted() -> None:
     replicas = Replicas()
     replicas.write(3, replicas.tombstone)
-    replicas.anchor_and_settle()
-    with pytest.raises(Violation, match="before all replicas settled it"):
+    replicas.settle()
+    with pytest.raises(Violation, match="removed before all replicas"):
         replicas.write(0, EMPTY_KEY_STATE)
     replicas.oracle.is_replica = lambda replica, key: replica in REPLICAS
     replicas.write(0, EMPTY_KEY_STATE)
@@ -148,7 +146,7 @@ def test_removal_does_not_wait_for_a_leftover_copy_of_a_node_that_joins_again() 
     """R42: the newest ring has the node as a replica, but the node has yet to adopt it and drop its rows."""
     replicas = Replicas()
     replicas.write(3, replicas.tombstone)
-    replicas.anchor_and_settle()
+    replicas.settle()
     replicas.oracle.has_entered = lambda replica, key: replica in REPLICAS
     replicas.write(0, EMPTY_KEY_STATE)
     assert replicas.oracle.tombstones.count == 1
@@ -202,15 +200,15 @@ def test_a_node_that_is_still_in_an_ended_joint_ring_does_not_lower_the_new_quor
 
 def test_removal_requires_all_replicas_to_have_settled() -> None:
     replicas = Replicas()
-    replicas.anchor_and_settle(settled=2)
-    with pytest.raises(Violation, match="removed before all replicas settled it"):
+    replicas.settle(settled=2)
+    with pytest.raises(Violation, match="removed before all replicas"):
         replicas.write(0, EMPTY_KEY_STATE)
 
 
 @pytest.mark.parametrize("what", ["old", "tombstone"])
 def test_purged_tombstone_and_older_values_must_not_reappear(what: str) -> None:
     replicas = Replicas()
-    replicas.anchor_and_settle()
+    replicas.settle()
     replicas.write(0, EMPTY_KEY_STATE)
     with pytest.raises(Violation, match="purged data reappeared"):
         replicas.write(0, getattr(replicas, what))
@@ -218,14 +216,14 @@ def test_purged_tombstone_and_older_values_must_not_reappear(what: str) -> None:
 
 def test_removal_overwritten_in_the_same_group_is_still_counted() -> None:
     replicas = Replicas()
-    replicas.anchor_and_settle()
+    replicas.settle()
     replicas.write(0, committed(3, b"")._replace(committed_ballot=Ballot(b""), committed=EMPTY_KEY_STATE.committed))
     assert replicas.oracle.tombstones.count == 1
 
 
 def test_floor_must_cover_earlier_promises() -> None:
     replicas = Replicas()
-    replicas.anchor_and_settle()
+    replicas.settle()
     replicas.write(0, EMPTY_KEY_STATE)
     tombstone, later = replicas.tombstone.committed_ballot, committed(3, b"").committed_ballot
     replicas.oracle.on_removed(0, KEY, later, later)

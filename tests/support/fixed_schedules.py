@@ -76,8 +76,8 @@ def both_ways(cases: list[Case]) -> tuple[Callable[..., None], Callable[..., Non
 
 
 def is_of(message: Any, kinds: Collection[type[m.Message] | int]) -> bool:
-    """Return whether `message` has one of the types, or is a `PurgeBatch` with one of the steps."""
-    return type(message) in kinds or (type(message) is m.PurgeBatch and message.step in kinds)
+    """Return whether `message` has one of the types, or is a `PurgeStep` with one of the steps."""
+    return type(message) in kinds or (type(message) is m.PurgeStep and message.step in kinds)
 
 
 @dataclass

@@ -5,7 +5,6 @@ from __future__ import annotations
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.merkle import MerkleTree, item_hash
 from kvnode.core.model.record import EMPTY_KEY_STATE
-from kvnode.server.messages import PURGE_ANCHOR
 from support.fixed_schedules import Caught, catch, put, settle
 from support.world import World
 
@@ -38,9 +37,7 @@ def purge_world_at_step(kind: int, nodes: int = 3) -> tuple[World, int, int, int
     """Advance a `purge_world` until the primary sends the step `kind`, and also return the intercepted messages."""
     world, a, b, c = purge_world(nodes=nodes)
     caught = catch(world, kind, source=a)
-    world.run(
-        WINDOW_S - 10.0 + (0 if kind is PURGE_ANCHOR else GRACE_S)
-    )  # one long wait costs less than many short ones
+    world.run(GRACE_S - 10.0)  # one long wait costs less than many short ones
     assert not caught.messages, "the purge reached that step too early"
     for _ in range(3000):
         if caught.messages:
@@ -58,6 +55,17 @@ def removed_at(world: World, index: int, key: str = "k") -> bool:
 def absent_everywhere(world: World, key: str = "k") -> bool:
     """Return whether no replica has any state for `key`."""
     return all(removed_at(world, index, key) for index in world.owners(key))
+
+
+def has_value(world: World, at: int, key: str = "k") -> bool:
+    """Return whether a replica still stores a value or an eventual write of `key`."""
+    state = world.register(at, key).latest
+    return bool(state.overlay or state.committed.content)
+
+
+def indexed(world: World, at: int = 0, key: str = "k") -> int:
+    """Return how often the due index on a node's disk lists `key`."""
+    return sum(packed.count(world.row_key(key)) for _, packed in world.hosts[at].engine.scan_meta("due/"))
 
 
 def start_anti_entropy(world: World) -> None:

@@ -46,7 +46,6 @@ class RecordedWorld(World):
         self._shown_row = b""
         self._order: deque[tuple[int, int]] = deque()
         """The link of each message in flight, oldest first."""
-        self._purges: set[tuple[int, int, int]] = set()
         super().__init__(nodes, **options)
         self._notation = _Ranks({host.node.hlc.writer: _name(at) for at, host in enumerate(self.hosts)})
 
@@ -82,10 +81,7 @@ class RecordedWorld(World):
             self._order.append((source, target))
         is_empty = isinstance(message, m.BatchReply) and set(message.acks) == {None}  # ordinary replies stand for it
         if self._lines and not is_empty and not isinstance(message, self.hidden):
-            if isinstance(message, m.PurgeBatch):
-                self._purges.add((source, target, message.number))
-            is_purge = isinstance(message, m.BatchReply) and (target, source, message.number) in self._purges
-            text = "BatchReply" if is_purge else self._describe(received(message))
+            text = self._describe(received(message))
             self._add(f"{_name(source)} -> {_name(target)}", text if is_queued else f"{text} (lost)")
         return True
 
@@ -115,7 +111,9 @@ class RecordedWorld(World):
         match message:
             case m.PrepareBatch() | m.AcceptBatch() | m.ReadBatch() | m.BatchReply():
                 details = " | ".join(self._notation.details(item) or "ok" for item in unbatched(message))
-            case m.PurgeBatch():
+            case m.PurgeReply():
+                details = ""
+            case m.PurgeStep():
                 details = m.PURGE_STEPS[message.step]
             case _:
                 details = self._notation.details(message)

@@ -19,11 +19,13 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import msgpack  # type: ignore[import-untyped]
 
 from kvclient.wire.frames import pack
+from kvclient.wire.handshake import VERSION
 from kvclient.wire.status import NodeStatus
 from kvclient.wire.values import body_content, body_pack, body_version, format_etag
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
@@ -218,6 +220,7 @@ class World:
             is_new=False, first=self._first, is_repair_held=self.is_repair_held,
         )  # fmt: skip
         node.rpcs.errors.on_internal_error = raise_again
+        node._table[m.PurgeStep] = partial(_on_purge_step, node)
         host = _Host(node, engine, clock, timers, incarnation=incarnation)
 
         node.lifecycle.state, node.admission.is_serving = NodeState.SERVING, True
@@ -255,6 +258,7 @@ class World:
         if (source, target) in self.cut_links or (target, source) in self.cut_links:
             return
         link = WorldLink(self, source, target)
+        self.hosts[source].node.peers.nodes[target].version = VERSION
         self.hosts[source].node.peers.on_up(target, link)
         self.hosts[target].node._readiness.on_linked(WorldLink(self, target, source))
 
@@ -506,6 +510,12 @@ class World:
         if call.reply is None:
             self.run(6.0)
         return call.value
+
+
+def _on_purge_step(node: Node, link: Any, step: m.PurgeStep) -> None:
+    """Give the node the majority time that a batch needs (R35), because these nodes exchange no heartbeats."""
+    node.clock.learn(node.clock.wall_ms() - 1000)
+    node.purge_steps.on_step(link, step)
 
 
 def _steps_of(value: Any) -> list[Any]:

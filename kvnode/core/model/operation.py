@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Final, Protocol
 
 from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT
 from kvclient.wire.integers import INTEGER_MAX
-from kvclient.wire.values import NO_BALLOT, Ballot, Version
+from kvclient.wire.values import Version
 from kvclient.wire.write_flags import is_converted
 from kvnode.core.model.crdt import CrdtOp
 from kvnode.core.model.value_object import ValueObject
@@ -106,7 +106,7 @@ class Operation:
         is_explained: Whether the result of a read should include an explanation.
         may_add_row: False if this delete must fail on a key without a record, because disks are full (R110).
         on_result: The callback that receives the result.
-        identity: RESOLVE, ACCEPT_AGAIN, ANCHOR or EVICT if this is an internal read that forces a Paxos round of that
+        identity: RESOLVE, ACCEPT_AGAIN, REWRITE or EVICT if this is an internal read that forces a Paxos round of that
             kind; otherwise 0.
     """
 
@@ -201,11 +201,10 @@ The round sends an Accept only if the promises do not already prove that the rec
 """
 ACCEPT_AGAIN: Final = 2
 """A kind of internal Paxos round that proposes a key's latest value again, unchanged, at a new ballot (R12)."""
-ANCHOR: Final = 3
-"""A kind of internal Paxos round that starts the purge of a deleted key (R35).
+REWRITE: Final = 3
+"""A kind of internal Paxos round with which the purge frees a value, or makes the replicas' rows equal (R271).
 
-The round proposes the key's tombstone again, and all N replicas must accept it. A key that is not deleted stays
-unchanged.
+It is like ACCEPT_AGAIN, but its ballot is never a cached one, and it replaces a settled tombstone with a placeholder.
 """
 EVICT: Final = 4
 """A kind of internal Paxos round that evicts a key by making its value expire immediately (R131).
@@ -219,7 +218,7 @@ def identity_read(
 ) -> Operation:
     """Return an internal read operation that forces a Paxos round on a key.
 
-    `kind` is the purpose of the round: RESOLVE, ACCEPT_AGAIN, ANCHOR or EVICT. `min_replies` is the number of replicas
+    `kind` is the purpose of the round: RESOLVE, ACCEPT_AGAIN, REWRITE or EVICT. `min_replies` is the number of replicas
     that must accept, and 0 means a quorum.
     """
     operation = read_operation(now_ms, 1000 * round(timeout_s), callback, min_replies)
@@ -265,11 +264,11 @@ class Result(ValueObject):
     """
 
     __slots__ = (
-        "anchor", "body", "code", "expires_at_ms", "explanation", "is_final", "is_repeated", "kind", "payload", "run",
+        "body", "code", "expires_at_ms", "explanation", "is_final", "is_repeated", "kind", "payload", "run",
         "text",
     )  # fmt: skip
     __match_args__: ClassVar[tuple[str, ...]] = (
-        "kind", "payload", "body", "code", "is_final", "explanation", "anchor", "run", "text", "expires_at_ms",
+        "kind", "payload", "body", "code", "is_final", "explanation", "run", "text", "expires_at_ms",
         "is_repeated",
     )  # fmt: skip
 
@@ -281,7 +280,6 @@ class Result(ValueObject):
         code: str = "",
         is_final: bool = False,
         explanation: dict[str, Any] | None = None,
-        anchor: Ballot = NO_BALLOT,
         run: int = 0,
         text: str = "",
         expires_at_ms: int = 0,
@@ -293,11 +291,6 @@ class Result(ValueObject):
         self.code = code
         self.is_final = is_final
         self.explanation = explanation
-        self.anchor = anchor
-        """The ballot at which all N replicas accepted the key's tombstone, which is the first step of its purge.
-
-        It is NO_BALLOT unless the operation asked for that step (ANCHOR) and the step is complete.
-        """
         self.run = run
         self.text = text
         """For NOT_APPLIED, an error message that replaces the default one for `code`, or ""."""

@@ -118,12 +118,15 @@ class Peer:
         "name",
         "refuses_until_s",
         "transfers_until_s",
+        "version",
     )
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.link: Link | None = None
         """The connection to the node, or None if the node is not connected."""
+        self.version = 0
+        """The feature version in the node's latest handshake."""
         self.losses = 0
         """Number of times that the link to this node was lost."""
         self.refuses_until_s = 0.0

@@ -414,7 +414,7 @@ class View:
         return 1000 * self.of_key(key).store.gc_grace_s
 
     def settle_after_ms(self, key: bytes) -> int:
-        """Return how long all replicas must hold a key's tombstone before it may be marked ready to purge (R35).
+        """Return the grace period of a dead key, after which its row is ripe for the purge (R270).
 
         This is `grace_ms` plus the maximum difference between two clocks.
         """

@@ -75,10 +75,15 @@ _METRICS: Final = (
     (
         "kvnode_purge_scheduled",
         "tombstones.waiting",
-        "Deleted or expiring keys that this node will soon check for removal.",
+        "Deleted or expiring keys that this node's purge holds in memory.",
     ),
-    ("kvnode_tombstones_blocked", "tombstones.blocked", "Tombstones whose purge is waiting for another replica."),
-    ("kvnode_tombstones_purged_total", "tombstones.purged", "Tombstones that this node has purged from all replicas."),
+    ("kvnode_purge_late_seconds", "tombstones.late_s", "How long the keys that the purge is working on have been due."),
+    (
+        "kvnode_tombstones_blocked",
+        "tombstones.blocked",
+        "Tombstones whose purge is waiting for a replica or a ring change.",
+    ),
+    ("kvnode_tombstones_purged_total", "tombstones.purged", "Dead keys that this node has purged from all replicas."),
     ("kvnode_ring_epoch", "epoch", "Epoch of the ring in use, which increases with each membership change."),
     ("kvnode_ring_changing", "change.is_joint", "1 while a membership change is in progress, else 0."),
     (

@@ -6,7 +6,7 @@ Sizes are in bytes, `?` marks optional fields, and all integers are big-endian:
     parts    promised? 28 | accepted ballot? 28 | committed ballot? 28 | anchored time? 8
              | accepted body | accepted dedup table | committed body | committed dedup table | overlay entry
     flags    bits 0-2: the promised, accepted and committed ballots are present; bit 3: the tombstone is settled;
-             bit 4: the anchored time is present
+             bit 4: the anchored time is present, which only releases up to 0.13 write or use
     lengths  the sizes of the five variable-length parts, in order
     meta     format 1 | value | crc 4
 
@@ -50,8 +50,7 @@ _CRC: Final = struct.Struct(">I")
 _HEAD_BYTES: Final = 22
 _CRC_BYTES: Final = 4
 _ROW_BYTES_MIN: Final[int] = _HEAD_BYTES + _CRC_BYTES
-_ANCHOR: Final = struct.Struct(">Q")
-_ANCHOR_BYTES: Final[int] = _ANCHOR.size
+_ANCHOR_BYTES: Final = 8
 _PROMISED: Final = 1
 _ACCEPTED: Final = 2
 _COMMITTED: Final = 4
@@ -107,7 +106,6 @@ def content(state: KeyState) -> bytes:
     accepted = state.accepted
     committed = state.committed
     overlay = state.overlay
-    anchored_ms = state.anchored_ms
     accepted_body = accepted.body
     accepted_dedup = accepted.dedup_table
     committed_body = committed.body
@@ -117,7 +115,6 @@ def content(state: KeyState) -> bytes:
         | (_ACCEPTED if accepted_ballot else 0)
         | (_COMMITTED if committed_ballot else 0)
         | (_SETTLED if state.settled else 0)
-        | (_ANCHORED if anchored_ms else 0)
     )
     head = BytesWriter()
     head.append(ROW_FORMAT)
@@ -130,8 +127,6 @@ def content(state: KeyState) -> bytes:
     head.write(promised)
     head.write(accepted_ballot)
     head.write(committed_ballot)
-    if anchored_ms:
-        head.write(_ANCHOR.pack(anchored_ms))
     # Compiled, this takes a third of the instructions of `join`.
     return b"%b%b%b%b%b%b" % (head.getvalue(), accepted_body, accepted_dedup, committed_body, committed_dedup, overlay)
 
@@ -167,9 +162,8 @@ def decode_content(key: bytes, row: bytes, end: int) -> KeyState:
     accepted = _record(row, accepted_at, accepted_bytes, committed_at) if committed_at > accepted_at else NO_RECORD
     committed = _record(row, committed_at, committed_bytes, overlay_at) if overlay_at > committed_at else NO_RECORD
     overlay = Entry(row[overlay_at:end]) if overlay_bytes else NO_ENTRY
-    anchored_ms = _ANCHOR.unpack_from(row, anchor_at)[0] if flags & _ANCHORED else 0
     is_settled = flags & _SETTLED != 0
-    return KeyState(promised, accepted_ballot, accepted, committed_ballot, committed, overlay, is_settled, anchored_ms)
+    return KeyState(promised, accepted_ballot, accepted, committed_ballot, committed, overlay, is_settled)
 
 
 def value_header(row: bytes, payload_bytes_min: int) -> bytes:

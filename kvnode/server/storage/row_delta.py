@@ -42,6 +42,7 @@ class _Delta(msgspec.Struct, array_like=True):
     dedup_tables: tuple[bytes, bytes]
     is_settled: bool
     anchored_ms: int
+    """Only releases up to 0.13 use this, and they require it."""
 
 
 def name_of(key: bytes) -> str:
@@ -72,7 +73,7 @@ def encode(base: KeyState, state: KeyState) -> bytes:
         return b""
     ballots = (state.promised, state.accepted_ballot, state.committed_ballot)
     dedup_tables = (state.accepted.dedup_table, state.committed.dedup_table)
-    delta = _Delta(_fingerprint(base), ballots, bodies, dedup_tables, state.settled, state.anchored_ms)
+    delta = _Delta(_fingerprint(base), ballots, bodies, dedup_tables, state.settled, anchored_ms=0)
     return msgspec.msgpack.encode(delta)
 
 
@@ -99,7 +100,6 @@ def apply(key: bytes, base: KeyState, encoded: bytes) -> KeyState:
         Record(committed, delta.dedup_tables[1]) if committed else NO_RECORD,
         Entry(overlay),
         delta.is_settled,
-        delta.anchored_ms,
     )
 
 

@@ -12,7 +12,6 @@ from kvclient.net.connections.hedging import CHECK_S, SAMPLES_MIN
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig
 from kvnode.core.model.record import KeyState
 from kvnode.server.cluster.timings import TICK_S
-from kvnode.server.repair import purge_queue
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS, SimTimers
 from kvnode.testing.simulation.loop import STEP_S
 from kvnode.testing.simulation.network import SOCKET_BYTES
@@ -45,7 +44,7 @@ _STARTUP_S: Final = 11
 _CONNECTED_S: Final = 3
 """How long the clients have been connected when a scenario begins."""
 _LEAD_S: Final = 0.02
-"""How long before an expiry or a step of the purge a scenario begins."""
+"""How long before an expiry or a batch of the purge a scenario begins."""
 _SLOW_TICK_S: Final = 0.5
 _WARM_UP_S_MAX: Final = 400
 """A faulty purge may never reach the start state."""
@@ -161,7 +160,7 @@ class Cluster:
                 self.items[start.key] = await store.put(start.key, self._first_value("a"), ttl=ttl)
             if start.state not in ("absent", "value", "expiring"):
                 await store.delete(self.items.pop(start.key).key)
-        if start.state in ("anchoring", "settling", "purged"):
+        if start.state in ("settling", "purged"):
             until_s = await self._approach_purge()
         names = [PLAIN_CLIENT, *(f"{kind}-{node.id}" for node in world.config.nodes for kind in CLIENT_KINDS)]
         await asyncio.gather(*map(self._connect, names + [FAR_CLIENT] * start.wide))
@@ -171,15 +170,10 @@ class Cluster:
         """Wait until shortly before the start state, and return its time."""
         primary, loop, state = self.owners(self.start.key)[0].node, self.world.loop, self.start.state
         key = self.row_keys[self.start.key]
-
-        def next_step_s() -> float:
-            due_ms = primary.background.purge._queue.due_ms(key, primary.registers.known(key))
-            return purge_queue._rounded(loop.now_s + (due_ms - primary.clock.wall_ms()) / 1000 + purge_queue._MARGIN_S)
-
-        await asyncio.sleep(3)
-        while state != "anchoring" and not primary.registers.known(key).anchored_ms:
-            await _idle(max(0, next_step_s() - loop.now_s) + 1)
-        until_s = next_step_s() + (state == "purged")
+        await asyncio.sleep(3)  # an eventual delete first gets a round
+        due_ms = primary.background.purge.reminders.due_ms(primary.view.of_key(key).store, primary.registers.known(key))
+        taken_ms = (due_ms // 1000 + 1) * 1000
+        until_s = loop.now_s + (taken_ms - primary.clock.wall_ms()) / 1000 + (state == "purged")
         await _idle(until_s - _CONNECTED_S - loop.now_s)
         return until_s
 

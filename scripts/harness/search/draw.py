@@ -32,7 +32,7 @@ STARTS: Final = (
     Start("expiring"),
     Start("expiring", level="eventual"),
     Start("deleted"),
-    Start("anchoring"),
+    Start("settling"),
     *(Start("settling"), Start("settling", other="B"), Start("settling", level="eventual")) * 2,
     Start("settling", key="neighbour"),
     Start("purged", level="eventual"),
@@ -41,7 +41,7 @@ STARTS: Final = (
     Start("value", wide=True),
     *(Start("value", type=store_type) for store_type in STORE_TYPES[1:]),
 )
-"""The start states, on three nodes with the default quorums. "settling" precedes two steps of the purge."""
+"""The start states, on three nodes with the default quorums. "settling" precedes a batch of the purge."""
 MAJORITY_STARTS: Final = (
     Start("absent", w="majority", r="majority"),
     Start("value", w="majority", r="majority"),

@@ -167,4 +167,4 @@ class Holds:
 
 def _kind(fields: list[Any]) -> str:
     kind = _KINDS[fields[0]]
-    return m.PURGE_STEPS[convert(fields, m.PurgeBatch).step] if kind is m.PurgeBatch else kind.__name__
+    return m.PURGE_STEPS[convert(fields, m.PurgeStep).step] if kind is m.PurgeStep else kind.__name__

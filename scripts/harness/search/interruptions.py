@@ -153,8 +153,8 @@ def settings(store_type: StoreType) -> Iterator[Setting]:
     for before in ((missed,), committed):
         yield Setting(growing, "only-n2", (*before, stalled_join))
     yield Setting(Start("expiring"), "zone-n1")
-    yield Setting(Start("anchoring"), "only-n3")
-    for step in ("settle", "remove"):
+    yield Setting(Start("settling"), "only-n3")
+    for step in ("promise", "settle", "remove"):
         yield Setting(settling, "only-n2", (Step("wait", hold=(f"n1>n2:{step}",), ms=100),))
 
 

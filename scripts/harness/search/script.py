@@ -17,7 +17,7 @@ from msgspec import Meta, Struct, ValidationError, convert, structs, to_builtins
 from kvclient import Consistency
 from scripts.harness.majority_writes import majority
 
-State = Literal["absent", "value", "expiring", "deleted", "anchoring", "settling", "purged"]
+State = Literal["absent", "value", "expiring", "deleted", "settling", "purged"]
 StoreType = Literal["value", "counter", "set", "siblings"]
 STORE_TYPES: Final[tuple[StoreType, ...]] = get_args(StoreType)
 Part = Literal["put", "delete", "check", "swap", "take", "add"]
@@ -27,7 +27,7 @@ class Start(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     """The cluster in which a scenario begins. Its keys are "a", `other`, which has a value, and the absent "c"."""
 
     state: State
-    """The state of `key`. One that ends in "ing" is the moment before the expiry, or before that step of the purge."""
+    """The state of `key`. One that ends in "ing" is the moment before the expiry, or before its batch of the purge."""
     key: Literal["a", "neighbour"] = "a"
     """A neighbour shares the partition of "a", which is then absent."""
     level: Consistency = "strong"

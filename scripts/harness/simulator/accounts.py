@@ -15,14 +15,11 @@ from kvnode.server.replica import digest_cache, scan_cache
 
 RETURNED: Final[dict[str, str]] = {
     # background work
-    "Purge": "_running _running_bytes _is_armed",
-    "PurgeQueue": "_noticed_values _noticed_tombstones _tracked _values _tombstones _gathering_s defers_tombstones",
-    "PurgeSteps": "_attempts freeing",
-    "PurgePace": "is_behind batches",
-    "PurgeGate": "is_closed _by_primary _started_keys _is_armed",
-    "DueIndex": "_unwritten",
-    "IndexPruner": "_is_requested _is_pruning",
-    "DeleteBursts": "_is_in_burst",
+    "Purge": "_due _busy _blocked _rounds _rounds_bytes _is_armed",
+    "PurgeBatches": "running refusals",
+    "Reminders": "_rebuilt_after _needs_rebuild _pruned _cleaned added",
+    "DueIndex": "_added added_count _removing",
+    "LateCommits": "_unwritten",
     "_Walk": "current",
     "Resolver": "_due _tries _querying _running _below _is_armed",
     "Undecided": "_since_s untracked",
@@ -81,7 +78,7 @@ RETURNED: Final[dict[str, str]] = {
 
 BALANCED: Final[dict[str, Callable[[Any], int]]] = {
     "HintQueue.size_bytes": lambda it: sum(hint.size_bytes for hint in (*it.waiting.values(), *it.sent.values())),
-    "PurgeSteps.freeing": lambda it: sum(attempt.freed_bytes > 0 for attempt in it._attempts.values()),
+    "DueIndex.added_count": lambda it: sum(map(len, it._added.values())),
     "Trees.lagging": lambda it: sum(map(len, it._lags)),
     "Recency._bytes": lambda it: sum(len(key) + recency._ENTRY_BYTES for key in it._listed),
     "Recency.listed_bytes": lambda it: sum(use.size_bytes for use in it._listed.values()),

@@ -1,7 +1,7 @@
 """Give a scenario's background work what ordinary calls never do: many keys, different stores, and small limits.
 
     Side stores    Two more stores differ from the default store, and from each other, in `gc_grace`, `w` and their
-                   budgets. One more client fills them with sessions that expire soon, or in a year, and deletes some.
+                   budgets. One more client fills them with sessions that expire soon or in days, and deletes some.
     Small limits   The purge's queue has a few places, and so may the other queues of background work.
     Rare walks     Only the first walk over all rows runs. A frequent walk would add each index entry that was lost.
 
@@ -85,7 +85,7 @@ async def run_sessions(kv: Kv, act: Action, value: str) -> None:
     what, first, end = act.option.split()
     store = kv.store(act.keys[0], timeout=act.timeout_ms / 1000)
     keys = [f"{store.name}/{number}" for number in range(int(first), int(end))]
-    ttl_s = {"expiring": act.ttl_ms / 1000, "lasting": 365 * DAY_S}.get(what)
+    ttl_s = {"expiring": act.ttl_ms / 1000, "lasting": 5 * DAY_S}.get(what)
     with suppress(KvError):
         if what == "delete":
             await store.delete_many(keys)

@@ -10,18 +10,20 @@ from typing import Final, NamedTuple
 from kvclient.wire.values import body_expires_ms, body_is_absent
 from kvnode.core.model import dedup
 from kvnode.core.model.record import KeyState
-from kvnode.core.model.row_key import name_of, prefix_of
+from kvnode.core.model.row_key import name_of
+from kvnode.core.model.version import ballot_ms
 from kvnode.core.paxos.register import visible_body
 from kvnode.testing.simulation.world import SimHost
 
 _DIGITS: Final = 19
+_WEEK_MS: Final = 7 * 86_400_000
+_LATE_MS: Final = 100_000
+"""An entry may be this late, because a batch lags and an expired value may wait for it."""
 
 
 class _Entry(NamedTuple):
     key: bytes
     due_ms: int
-    place: str
-    """The start of the entry's name, which its pointer holds, or "" in a store's lane."""
 
 
 def unfreed_values(host: SimHost) -> str:
@@ -41,35 +43,22 @@ def missing_entries(host: SimHost) -> str:
     missing = []
     for key, state in _own_rows(host).items():
         due_ms = _due_ms(host, key, state)
-        if due_ms is None or _is_left_to_walk(host, key, due_ms):
+        if due_ms is None or due_ms > host.clock.wall_ms() + _WEEK_MS - _LATE_MS:
             continue
-        if not any(entry.key == key and entry.due_ms <= due_ms for entry in entries):
+        if not any(entry.key == key and entry.due_ms <= due_ms + _LATE_MS for entry in entries):
             missing.append(repr(name_of(key)))
     return ", ".join(missing)
 
 
-def _is_left_to_walk(host: SimHost, key: bytes, due_ms: int) -> bool:
-    """Return whether a requested walk will find `key` by `due_ms`. A full disk has then refused its entry."""
-    background = host.node.background
-    walk = background.walker._requested[background.purge]._waiting.get(prefix_of(key))
-    if walk is None or not walk.start <= key < walk.end:
-        return False
-    return walk.due_s - host.clock.monotonic_s() <= (due_ms - host.clock.wall_ms()) / 1000 + 1
-
-
 def needless_entries(host: SimHost) -> str:
-    """Describe the entries that are overdue or whose key has gone or moved, and pointers that match no entry."""
-    entries, rows, now_ms = _entries(host), _own_rows(host), host.clock.wall_ms()
-    wrong = [f"{name_of(each.key)!r} is not its key" for each in entries if each.key not in rows]
-    wrong += [f"{name_of(each.key)!r} is overdue" for each in entries if each.due_ms < now_ms]
-    places = {(each.key, each.place) for each in entries if each.place}
-    pointers = {
-        (name.removeprefix("due/key/").encode("latin-1"), place.decode())
-        for name, place in host.engine.scan_meta("due/key/")
-    }
-    wrong += [f"{name_of(key)!r} has only one of an entry and a pointer" for key, _ in sorted(places ^ pointers)]
-    counted = host.node.background.purge._queue._upcoming - {each.key for each in entries}
-    wrong += [f"{name_of(key)!r} counts as waiting, but has no entry" for key in sorted(counted)]
+    """Describe the entries that are overdue or too distant, or whose key is another node's."""
+    view, now_ms = host.node.view, host.clock.wall_ms()
+    wrong = []
+    for each in _entries(host):
+        if view.of_key(each.key).owners[:1] != (view.local,):
+            wrong.append(f"{name_of(each.key)!r} is not its key")
+        if not now_ms <= each.due_ms <= now_ms + _WEEK_MS + _LATE_MS:
+            wrong.append(f"{name_of(each.key)!r} is due in {each.due_ms - now_ms} ms")
     return ", ".join(wrong)
 
 
@@ -85,9 +74,7 @@ def _due_ms(host: SimHost, key: bytes, state: KeyState) -> int | None:
     body = visible_body(state)
     if not body_is_absent(body):
         return body_expires_ms(body) or None
-    if state.anchored_ms:
-        return state.anchored_ms + _grace_ms(host, key)
-    return dedup.ends_ms(state.committed.dedup_table)
+    return max(dedup.ends_ms(state.committed.dedup_table), ballot_ms(state.committed_ballot)) + _grace_ms(host, key)
 
 
 def _grace_ms(host: SimHost, key: bytes) -> int:
@@ -96,14 +83,10 @@ def _grace_ms(host: SimHost, key: bytes) -> int:
 
 def _entries(host: SimHost) -> list[_Entry]:
     entries = []
-    for lane in ("due/value/", "due/tombstone/"):
-        end = len(lane) + _DIGITS
-        for name, _ in host.engine.scan_meta(lane):
-            entries.append(_Entry(name[end:].encode("latin-1"), int(name[len(lane) : end]), name[:end]))
-    for name, packed in host.engine.scan_meta("due/grace/"):
-        anchored_ms, end = int(name.partition("\0")[2][:_DIGITS]), 0
+    for name, packed in host.engine.scan_meta("due/"):
+        due_ms, end = int(name.partition("\0")[2][:_DIGITS]), 0
         while end < len(packed):
             start = end + 2
             end = start + int.from_bytes(packed[end:start], "big")
-            entries.append(_Entry(packed[start:end], anchored_ms + _grace_ms(host, packed[start:end]), ""))
+            entries.append(_Entry(packed[start:end], due_ms))
     return entries

@@ -4,7 +4,7 @@ A leak gives no wrong result at first. A slot that the purge never returns stops
 run lasts for. The check therefore looks inside each node:
 
 - Every account in `accounts` is back at zero, or equals the sum of what it counts.
-- The due index has an entry for each key that needs one, and no other (`due_check`).
+- The due index has an entry for each key that needs one, and none for another node's key (`due_check`).
 - The disk has no hint or delta that the node has forgotten, and no row of another node's key.
 
 An idle node still works now and then, for example when it compares Merkle trees. So each account must be right at some
@@ -28,7 +28,8 @@ from scripts.harness.simulator import due_check
 from scripts.harness.simulator.accounts import BALANCED, RETURNED
 from scripts.harness.simulator.violation import fail_check
 
-SETTLE_S: Final = 60.0
+SETTLE_S: Final = 100.0
+"""An expired value may wait for its batch for 90 s (R95)."""
 _POLL_S: Final = 0.13
 """This is no multiple of a node's tick, so that periodic work is seen in different phases."""
 _PRODUCT: Final = ("kvnode.server.", "kvnode.core.")

@@ -9,10 +9,10 @@ _CORE = "tests/unit/core"
 _COORDINATOR = "tests/unit/server/coordinator"
 _REPLICA = "tests/unit/server/replica"
 _PURGE = (
-    f"{_REPLICA}/test_tombstones.py",
-    "tests/unit/server/repair/test_purge_steps.py",
-    "tests/unit/server/repair/test_purge.py",
-    "tests/unit/server/repair/test_interrupted_purge.py",
+    "tests/unit/server/repair/purge/test_steps.py",
+    "tests/unit/server/repair/purge/test_batches.py",
+    "tests/unit/server/repair/purge/test_scheduler.py",
+    "tests/counterexamples/test_purge_expiry.py",
     "tests/counterexamples/test_purge.py",
     "tests/counterexamples/test_purge_batches.py",
 )
@@ -75,6 +75,6 @@ NEAREST_TESTS = {
         "tests/simulation/test_confirmed_scans.py",
     ),
     "kvnode/core/purge_plan.py": (f"{_CORE}/test_purge_plan.py", *_PURGE),
-    "kvnode/server/repair/purge_steps.py": _PURGE,
-    "kvnode/server/replica/tombstones.py": _PURGE,
+    "kvnode/server/repair/purge/batches.py": _PURGE,
+    "kvnode/server/repair/purge/steps.py": _PURGE,
 }

@@ -410,6 +410,7 @@ def test_gc_grace_below_twice_the_link_timeout_is_rejected(tmp_path: Path) -> No
     text = GOOD + "[stores.default]\ngc_grace = 60\n[limits]\nlink_silence_s = {}\n"
     assert load(tmp_path, text.format(30)).limits.link_silence_s == 30
     assert "gc_grace = 60 is less than twice [limits] link_silence_s = 31" in refusal(tmp_path, text.format(31))
+    assert load(tmp_path, GOOD + "[limits]\nlink_silence_s = 45\n[stores.app]\n").limits.link_silence_s == 45
 
 
 @pytest.mark.parametrize(

@@ -103,7 +103,7 @@ def promise(
     settled: bool = False,
 ) -> ReplicaState:
     made = key_state(accepted, committed, overlay, value=value, settled=settled)
-    _, *visible, _ = made
+    _, *visible = made
     return ReplicaState(*visible, NO_BALLOT)
 
 

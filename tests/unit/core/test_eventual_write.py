@@ -123,7 +123,7 @@ def test_a_write_is_converted_whenever_its_timeout_leaves_room_for_a_round(timeo
 PURGES = {
     "a settled tombstone": (SETTLED, 0, True),
     "a placeholder": (holding(PLACEHOLDER), 0, True),
-    "a placeholder that all replicas have": (holding(PLACEHOLDER)._replace(anchored_ms=MS), 0, False),
+    "a placeholder that all replicas have": (holding(PLACEHOLDER)._replace(settled=True), 0, False),
     "a tombstone in its grace period": (TOMBSTONE, 0, False),
     "an entry beside the tombstone": (SETTLED._replace(overlay=entry(base=0, at=2)), 0, False),
     "a write with a strong base": (SETTLED, 2, False),

@@ -1,39 +1,54 @@
-"""R35: the purge's next step for each kind of row, and the time at which it is due."""
+"""R270, R95: when each kind of row is ripe, and when the purge has work on it."""
 
 from __future__ import annotations
 
 import pytest
-from unit.core.builders import MS, ballot, key_state
+from unit.core.builders import MS, body, entry, eventual, holding, key_state, locked, record, set_with, without_elements
 
-from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
-from kvnode.core.purge_plan import NEVER_MS, Step, due_time_ms, next_step
+from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
+from kvnode.core.model.version import PURGE_PLACEHOLDER
+from kvnode.core.purge_plan import COMMIT_DELAY_MS, NEVER_MS, due_ms, ripe_ms
 
-GRACE_MS = 1000
+GRACE_MS, LAG_MS, HELD_MS = 10_000, 100, 1000
+GRACE_ENDS_MS = MS + COMMIT_DELAY_MS + GRACE_MS
 TOMBSTONE = key_state(committed=5, value=b"")
-ANCHORED = TOMBSTONE._replace(anchored_ms=MS)
-SETTLED = ANCHORED._replace(settled=True)
+
+
+def expiring(at_ms: int) -> KeyState:
+    return holding(record(3, expires_at_ms=at_ms))
 
 
 @pytest.mark.parametrize(
-    ("row", "now_ms", "is_diverged", "step"),
+    ("row", "expected_ms"),
     [
-        (EMPTY_KEY_STATE, MS, False, Step.FORGET),
-        (key_state(committed=5), MS, False, Step.FORGET),
-        (TOMBSTONE._replace(accepted_ballot=ballot(6)), MS, False, Step.AWAIT_DECISION),
-        (TOMBSTONE, MS, False, Step.ANCHOR),
-        (ANCHORED, MS + GRACE_MS - 1, False, Step.WAIT),
-        (ANCHORED, MS + GRACE_MS, False, Step.SETTLE),
-        (ANCHORED, MS, True, Step.RECONCILE),
-        (SETTLED, MS, False, Step.REMOVE),
-        (SETTLED, MS, True, Step.RECONCILE),
+        (key_state(committed=5), NEVER_MS),
+        (TOMBSTONE, GRACE_ENDS_MS),
+        (expiring(MS + 1), GRACE_ENDS_MS),
+        (expiring(GRACE_ENDS_MS + 5), GRACE_ENDS_MS + 5),
+        (TOMBSTONE._replace(settled=True), 0),
+        (holding(Record(PURGE_PLACEHOLDER, b"")), 0),
+        (holding(locked(record(3, b""), b"")), NEVER_MS),
+        (holding(Record(body(b"", eventual(3, 5000 << 16)), b"")), GRACE_ENDS_MS + 5001),
+        (holding(Record(set_with("a", 1), b"")), NEVER_MS),
+        (holding(Record(without_elements(set_with("a", 1)), b"")), GRACE_ENDS_MS + 1),
     ],
 )
-def test_the_row_decides_the_next_step(row: KeyState, now_ms: int, is_diverged: bool, step: Step) -> None:
-    assert next_step(row, now_ms, GRACE_MS, is_diverged=is_diverged) is step
+def test_the_record_decides_when_it_is_ripe(row: KeyState, expected_ms: int) -> None:
+    assert ripe_ms(row, GRACE_MS) == expected_ms
 
 
 @pytest.mark.parametrize(
-    ("row", "due_ms"), [(key_state(committed=5), NEVER_MS), (TOMBSTONE, 0), (ANCHORED, MS + GRACE_MS), (SETTLED, 0)]
+    ("row", "expected_ms"),
+    [
+        (EMPTY_KEY_STATE, NEVER_MS),
+        (key_state(committed=5), NEVER_MS),
+        (TOMBSTONE, GRACE_ENDS_MS + LAG_MS),
+        (TOMBSTONE._replace(overlay=entry(5, 1)), NEVER_MS),
+        (key_state(committed=5, overlay=entry(5, 1, b"")), 0),
+        (key_state(committed=5, overlay=entry(5, 1, expires_at_ms=MS + 7)), MS + 7),
+        (expiring(GRACE_ENDS_MS + LAG_MS - HELD_MS), GRACE_ENDS_MS + LAG_MS),
+        (expiring(GRACE_ENDS_MS + LAG_MS - HELD_MS - 1), GRACE_ENDS_MS + LAG_MS - HELD_MS - 1),
+    ],
 )
-def test_the_row_decides_when_it_is_due(row: KeyState, due_ms: int) -> None:
-    assert due_time_ms(row, GRACE_MS) == due_ms
+def test_a_value_is_due_at_its_expiry_only_if_its_batch_would_come_too_late(row: KeyState, expected_ms: int) -> None:
+    assert due_ms(row, GRACE_MS, LAG_MS, HELD_MS) == expected_ms

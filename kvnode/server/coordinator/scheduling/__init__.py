@@ -9,9 +9,8 @@ A request passes these stages in order. On a node that is not busy, it waits at 
 3. `Backlog` serves the tenants in turn, separately for each cost class (R135). A request for a key waits while the node
    is busy, and is rejected if it would wait too long (R67). A slow request, such as a scan, waits for its turn, and
    skips the remaining stages. EXPLAIN is both: it waits first as a request for a key, and then as a slow request.
-4. The `PurgeGate` holds a delete or an expiring write while the purge cannot keep up (R230). The budget gate
-   (`budget.gate`) then holds a write while it could take a store well over its budget (R130). After a jump of a
-   clock, the `TtlGate` holds a write with a TTL until the other nodes' clocks are known (R260).
+4. The budget gate (`budget.gate`) holds a write while it could take a store well over its budget (R130). After a jump
+   of a clock, the `TtlGate` holds a write with a TTL until the other nodes' clocks are known (R260).
 5. The write fence (`cluster.write_fence`) holds a write while the type or `hash_tags` of its store changes (R121). Once
    the cluster has decided such a change, the fence holds reads too, and comes before the budget gate (R163).
 6. A multi-key transaction, or the write of a large value, waits for a place in a `Window`, for at most half of its

@@ -406,7 +406,7 @@ class Responder:
             if not ballot or dedup_table or not record.is_tombstone:
                 raise m.MessageError("a record that is marked as settled is not a tombstone")
             if self._is_owned(key) and self._is_new_replica(key):
-                self._registers.commit_settled(key, Ballot(ballot), record, self._clock.wall_ms())
+                self._registers.commit_settled(key, Ballot(ballot), record)
 
     def _is_new_replica(self, key: bytes) -> bool:
         return bool(self._view.of_key(key).voters.joining_only & self._view.local_bit)

@@ -53,8 +53,8 @@ def a_hint_ignores_the_purge(patch: Patcher) -> None:
     patch.setattr("kvnode.server.replica.acceptor.may_be_hidden", lambda key_state, version: False)
 
 
-def an_anchor_proves_nothing(patch: Patcher) -> None:
-    patch.setattr(WorkingState, "is_anchored", property(lambda key: False, lambda key, value: None))
+def a_placeholder_has_a_grace_period(patch: Patcher) -> None:
+    patch.setattr("kvnode.core.purge_plan.is_half_purged", lambda key_state: key_state.settled)
 
 
 def a_read_is_trusted_across_a_purge(patch: Patcher) -> None:

@@ -9,6 +9,7 @@ from kvclient.wire import codes
 from kvclient.wire.values import NO_BALLOT
 from kvnode.core import membership
 from kvnode.core.model.dedup import latest_intent
+from kvnode.core.model.operation import ACCEPT_AGAIN
 from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, Entry
 from kvnode.core.model.version import version_is_absent
 from kvnode.core.paxos.proposer import Round
@@ -28,7 +29,8 @@ from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.rebalance.batches import Batch
 from kvnode.server.rebalance.reconfiguration import Reconfiguration
 from kvnode.server.rebalance.streaming import Streaming
-from kvnode.server.repair.purge import Purge
+from kvnode.server.repair.purge.batches import PurgeBatches
+from kvnode.server.repair.purge.scheduler import Purge
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.deltas import Deltas
 from kvnode.server.replica.register_cache import Registers
@@ -241,19 +243,13 @@ def streamed_data_counts_before_sync(patch: Patcher) -> None:
     patch.setattr(Streaming, "on_handed", count)
 
 
-def settled_tombstones_are_never_anchored_again(patch: Patcher) -> None:
-    on_round = Purge._on_round
-
-    def without_anchor(self: Any, key: bytes, placement: Any, size_bytes: int, before: Any, result: Any) -> None:
-        if result.anchor == before:
-            result.anchor = b""
-        on_round(self, key, placement, size_bytes, before, result)
-
-    patch.setattr(Purge, "_on_round", without_anchor)
+def settled_tombstones_are_never_replaced(patch: Patcher) -> None:
+    patch.setattr("kvnode.server.repair.purge.scheduler.REWRITE", ACCEPT_AGAIN)
 
 
 def only_the_primary_finishes_a_purge(patch: Patcher) -> None:
-    patch.setattr("kvnode.server.repair.purge_roles.is_settled", lambda key_state: False)
+    on_row = Purge.on_row
+    patch.setattr(Purge, "on_row", lambda self, key, state: not state.settled and on_row(self, key, state))
 
 
 def settled_tombstones_are_streamed_as_unsettled(patch: Patcher) -> None:
@@ -341,31 +337,14 @@ def superseded_deltas_stay_on_disk(patch: Patcher) -> None:
 
 def purge_runs_during_joint_ring(patch: Patcher) -> None:
     """Purge during a joint ring, contacting only the old replicas and not the new ones."""
+    plan = PurgeBatches._plan
 
-    class OldRingView:
-        def __init__(self, view: View) -> None:
-            self._view = view
-            self.membership = view.membership._replace(next=None, dead=())
+    def old_only(self: Any, placement: Any) -> Any:
+        old = placement.voters.old.members
+        return [(step, tuple(at for at in replicas if old >> at & 1)) for step, replicas in plan(self, placement)]
 
-        def __getattr__(self, name: str) -> Any:
-            return getattr(self._view, name)
-
-        def of_key(self, key: bytes) -> Any:
-            placement = self._view.of_key(key)
-            old = placement.voters.old
-            owners = tuple(index for index in placement.owners if old.members >> index & 1)
-            others = tuple(index for index in owners if index != self._view.local)
-            return placement._replace(owners=owners, others=others, members=old.members, voters=old)
-
-    original = Purge._go_on
-
-    def mutated(purge: Any, now_s: float) -> None:
-        view = purge._view
-        purge._view = OldRingView(view)
-        original(purge, now_s)
-        purge._view = view
-
-    patch.setattr(Purge, "_go_on", mutated)
+    patch.setattr(PurgeBatches, "obstacle", lambda self, placement: (-1, ""))
+    patch.setattr(PurgeBatches, "_plan", old_only)
 
 
 def former_replica_accepts_key(patch: Patcher) -> None:

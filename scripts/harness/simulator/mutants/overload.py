@@ -11,11 +11,9 @@ from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.strong_write import StrongAttempts
 from kvclient.state.key_turns import KeyTurns
 from kvnode.core.health import NodeHealth
-from kvnode.core.purge_pace import PurgePace
 from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.rpc import EXPIRED, NoReply, Waiting
 from kvnode.server.coordinator.admission import Admission
-from kvnode.server.coordinator.scheduling.purge_gate import PurgeGate
 from kvnode.server.coordinator.scheduling.window import Window, Windows
 from kvnode.server.coordinator.txn.intent_resolver import IntentResolver
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
@@ -27,14 +25,9 @@ def windows_admit_everything(patch: Patcher) -> None:
     patch.setattr(Window, "admits", lambda window, request: True)
 
 
-def writers_never_wait_for_the_purge(patch: Patcher) -> None:
-    """R230. tests/unit/server/repair/test_purge_pace.py catches this one."""
-    patch.setattr(PurgePace, "admits", lambda pace, keys: True)
-
-
-def peers_ignore_a_late_purge(patch: Patcher) -> None:
-    """R230. tests/unit/server/repair/test_purge_pace.py catches this one."""
-    patch.setattr(PurgeGate, "on_behind", lambda gate, link, report: None)
+def writes_do_not_speed_up_the_purge(patch: Patcher) -> None:
+    """R230. tests/unit/server/repair/purge/test_pace.py catches this one."""
+    patch.setattr("kvnode.server.repair.purge.scheduler._TOKENS_PER_ENTRY", 0)
 
 
 def values_in_flight_have_no_limit(patch: Patcher) -> None:

@@ -1,33 +1,35 @@
-"""Tombstone purge mutants that ignore promises, replicas, the grace period or retries (R34-R38)."""
+"""Tombstone purge mutants that ignore promises, replicas, the grace period or retries (R34-R38, R270)."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
-from kvclient.wire.values import NO_BALLOT, NO_BASE_BALLOT, body_times
-from kvnode.core import read_quorum
+from kvclient.wire.values import NO_BALLOT, NO_BASE_BALLOT, TOMBSTONE, body_pack, body_times
+from kvnode.core import purge_plan, read_quorum
 from kvnode.core.model import dedup, operation
 from kvnode.core.model.hlc import timestamp_from_ms
-from kvnode.core.model.record import EMPTY_KEY_STATE, NO_RECORD, entry_body, expiry_ms
-from kvnode.core.model.version import ballot_greatest_at, version_is_absent
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, NO_RECORD, KeyState, Record, entry_body, expiry_ms
+from kvnode.core.model.version import ballot_greatest_at, ballot_ms, version_is_absent, version_successor
 from kvnode.core.paxos import change, proposer, register
 from kvnode.core.paxos.proposer import Round
 from kvnode.core.paxos.quorum_read import FastRead
 from kvnode.core.paxos.register import Register, Verdict
+from kvnode.core.read_quorum import may_miss_strong_write
+from kvnode.server import messages as m
 from kvnode.server.cluster.view import View
 from kvnode.server.coordinator import optimistic_reads
 from kvnode.server.coordinator.eventual import read_fanout, reads
 from kvnode.server.repair.anti_entropy import responder
-from kvnode.server.repair.due_index import DueIndex
-from kvnode.server.repair.index_pruner import IndexPruner
-from kvnode.server.repair.purge import Purge
-from kvnode.server.repair.purge_roles import PurgeRoles
-from kvnode.server.repair.purge_steps import PurgeSteps
+from kvnode.server.repair.purge import scheduler, steps
+from kvnode.server.repair.purge.batches import PurgeBatches
+from kvnode.server.repair.purge.due_index import DueIndex
+from kvnode.server.repair.purge.reminders import Reminders
+from kvnode.server.repair.purge.scheduler import Purge
+from kvnode.server.repair.purge.steps import PurgeSteps
 from kvnode.server.replica.acceptor import Acceptor
-from kvnode.server.replica.batch_acks import BatchAcks
+from kvnode.server.replica.late_commits import LateCommits
 from kvnode.server.replica.register_cache import Registers
-from kvnode.server.replica.tombstones import ACK_BYTES, Tombstones
-from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -36,31 +38,28 @@ def waiting_records_are_not_read_again(patch: Patcher) -> None:
 
 
 def new_primary_waits_for_the_full_walk(patch: Patcher) -> None:
-    patch.setattr(PurgeRoles, "_primary_partitions", lambda roles: set())
+    follow_roles = Reminders.follow_roles
+
+    def mutated(self: Any) -> list[bytes]:
+        follow_roles(self)
+        self._needs_rebuild = False
+        return []
+
+    patch.setattr(Reminders, "follow_roles", mutated)
 
 
 def index_is_never_pruned(patch: Patcher) -> None:
-    patch.setattr(IndexPruner, "request", lambda pruner: None)
+    patch.setattr(DueIndex, "prune", lambda index, after: "")
 
 
 def index_loses_distant_keys(patch: Patcher) -> None:
-    add = DueIndex.add
-
-    def near_only(self: Any, key: bytes, due_ms: int, *, holds_value: bool) -> bool:
-        return due_ms > WALL_EPOCH_MS + 86_400_000 or add(self, key, due_ms, holds_value=holds_value)
-
-    patch.setattr(DueIndex, "add", near_only)
+    patch.setattr("kvnode.server.repair.purge.reminders._HORIZON_MS", 3_600_000)
 
 
 def freeing_keeps_its_bytes(patch: Patcher) -> None:
-    """The bytes of a value are never returned if a round on a quorum takes over from the purge's own."""
-    free_by_quorum = Purge._free_by_quorum
-
-    def mutated(self: Any, key: bytes, size_bytes: int) -> None:
-        self._running_bytes += size_bytes
-        free_by_quorum(self, key, size_bytes)
-
-    patch.setattr(Purge, "_free_by_quorum", mutated)
+    """The bytes of a value are never returned when its round ends."""
+    end_round = Purge._end_round
+    patch.setattr(Purge, "_end_round", lambda self, key, size_bytes: end_round(self, key, 0))
 
 
 def all_stores_have_the_default_grace(patch: Patcher) -> None:
@@ -74,7 +73,7 @@ def expiry_skips_its_prepare(patch: Patcher) -> None:
 
     def mutated(round_: Round, replica: int, promise: proposer.ReplicaState, now_ms: int) -> proposer.Next:
         body = entry_body(promise.overlay) or promise.committed.body
-        is_expiry = round_.operations[0].identity == operation.RESOLVE and 0 < expiry_ms(body) <= now_ms
+        is_expiry = round_.operations[0].identity == operation.REWRITE and 0 < expiry_ms(body) <= now_ms
         members = round_.voters.members
         voters = [index for index in range(members.bit_length()) if members >> index & 1] if is_expiry else [replica]
         return max(on_promise(round_, voter, promise, now_ms) for voter in voters)
@@ -83,8 +82,19 @@ def expiry_skips_its_prepare(patch: Patcher) -> None:
 
 
 def floor_ignores_promises(patch: Patcher) -> None:
-    def leave(self: Any, ballot: Any, horizon: Any) -> Any:
-        self.floor = self.promised = max(self.floor, ballot)
+    """A replica removes a tombstone although it has given a later promise, which the floor does not cover."""
+
+    def remove(self: Any, ballot: Any) -> Any:
+        if self.latest.committed_ballot != ballot or self.latest.overlay or self.latest.accepted_ballot:
+            return Verdict.MISMATCH
+        self.promised = ballot
+        return self._raise_floor(ballot)
+
+    patch.setattr(Register, "remove", remove)
+
+
+def removal_raises_no_floor(patch: Patcher) -> None:
+    def leave(self: Any, horizon: Any) -> Any:
         self.latest, self.digest = EMPTY_KEY_STATE, b""
         return Verdict.DONE
 
@@ -113,56 +123,133 @@ def restart_loses_floors(patch: Patcher) -> None:
 
 
 def purge_skips_unreachable_replicas(patch: Patcher) -> None:
-    original = PurgeSteps._send_step
+    plan = PurgeBatches._plan
 
-    def few(self: Any, attempt: Any, stage: int, targets: Any) -> None:
-        up = tuple(index for index in targets if self._peers.up >> index & 1)
-        original(self, attempt, stage, up)
-        if not up:
-            self._advance(attempt)
+    def reachable(self: Any, placement: Any) -> Any:
+        up = self._peers.up
+        return [(step, tuple(at for at in replicas if up >> at & 1)) for step, replicas in plan(self, placement)]
 
-    def identity(kind: int, copies: int, *rest: Any) -> Any:
-        return operation.identity_read(kind, 0, *rest)
-
-    patch.setattr(Purge, "_missing", lambda self, placement: -1)
-    patch.setattr(PurgeSteps, "_send_step", few)
-    patch.setattr("kvnode.server.coordinator.strong.rounds.identity_read", identity)
+    patch.setattr(PurgeBatches, "obstacle", lambda self, placement: (-1, "joint" * self._view.membership.is_joint))
+    patch.setattr(PurgeBatches, "_plan", reachable)
 
 
-def purge_round_ignores_what_replicas_hold(patch: Patcher) -> None:
-    patch.setattr("kvnode.server.repair.purge_steps.holds_only", lambda key_state, ballot: True)
+def _leave_out_last_replica(patch: Patcher, short_step: int) -> None:
+    plan = PurgeBatches._plan
+
+    def mutated(self: Any, placement: Any) -> Any:
+        return [(step, replicas[:-1] if step == short_step else replicas) for step, replicas in plan(self, placement)]
+
+    patch.setattr(PurgeBatches, "_plan", mutated)
+
+
+def purge_settles_after_a_majority_has_promised(patch: Patcher) -> None:
+    _leave_out_last_replica(patch, m.PURGE_PROMISE)
+
+
+def purge_removes_after_a_majority_has_settled(patch: Patcher) -> None:
+    _leave_out_last_replica(patch, m.PURGE_SETTLE)
+
+
+def _overlook(patch: Patcher, is_dead_anyway: Callable[[KeyState, bytes], bool]) -> None:
+    """Make a replica whose row differs in some way take the coordinator's word, and settle whatever it holds."""
+    promise, settle = PurgeSteps._promise, Register.settle
+
+    def promise_anyway(self: Any, register: Any, ballot: Any, known: Any, past_ms: int) -> int:
+        if not is_dead_anyway(register.latest, known):
+            return promise(self, register, ballot, known, past_ms)
+        return m.PURGE_DONE if register.promise_purge(ballot) is Verdict.DONE else m.PURGE_PROMISED
+
+    def settle_anyway(self: Any, ballot: Any) -> Any:
+        state = self.latest
+        if settle(self, ballot) is not Verdict.DONE and self.promise == ballot and state.committed_ballot:
+            if state.overlay and not is_dead_anyway(state, state.committed_ballot):
+                return Verdict.MISMATCH
+            tombstone = Record(body_pack(version_successor(state.committed.version), 0, 0, TOMBSTONE), b"")
+            self.latest = KeyState(ballot, NO_BALLOT, NO_RECORD, ballot, tombstone, NO_ENTRY, True)
+        return Verdict.DONE if self.latest.committed_ballot == ballot else Verdict.MISMATCH
+
+    patch.setattr(PurgeSteps, "_promise", promise_anyway)
+    patch.setattr(Register, "settle", settle_anyway)
+
+
+def purge_ignores_committed_ballots(patch: Patcher) -> None:
+    _overlook(patch, lambda state, known: state.committed_ballot != known and not state.accepted_ballot)
+
+
+def purge_ignores_proposals(patch: Patcher) -> None:
+    _overlook(patch, lambda state, known: bool(state.accepted_ballot))
+
+
+def purge_ignores_entries(patch: Patcher) -> None:
+    _overlook(patch, lambda state, known: bool(state.overlay))
+
+
+def purge_promises_nothing(patch: Patcher) -> None:
+    def is_undisturbed(self: Any, ballot: Any) -> bool:
+        return self.promise <= ballot and not self.latest.overlay
+
+    patch.setattr(Register, "promise_purge", lambda self, ballot: Verdict.DONE)
+    patch.setattr(Register, "_is_undisturbed", is_undisturbed)
+    settle = Register.settle
+
+    def promise_and_settle(self: Any, ballot: Any) -> Any:
+        self.promised = max(self.promised, ballot)
+        return settle(self, ballot)
+
+    patch.setattr(Register, "settle", promise_and_settle)
+
+
+def purge_ignores_later_promises(patch: Patcher) -> None:
+    patch.setattr(Register, "_is_undisturbed", lambda self, _: not (self.latest.overlay or self.latest.accepted_ballot))
+    raise_floor = Register._raise_floor
+    patch.setattr(Register, "_raise_floor", lambda self, horizon: raise_floor(self, max(horizon, self.promised)))
+
+
+def purge_trusts_the_time_of_its_ballot(patch: Patcher) -> None:
+    promise = PurgeSteps._promise
+
+    def mutated(self: Any, register: Any, ballot: Any, known: Any, past_ms: int) -> int:
+        return promise(self, register, ballot, known, ballot_ms(ballot))
+
+    patch.setattr(PurgeSteps, "_promise", mutated)
+
+
+def purge_replies_before_the_sync(patch: Patcher) -> None:
+    patch.setattr(Registers, "when_durable", lambda registers, callback: callback())
+
+
+def purge_ignores_late_commits(patch: Patcher) -> None:
+    patch.setattr(LateCommits, "time_ms", lambda drops, key: 0)
+
+
+def grace_runs_from_a_cached_ballot(patch: Patcher) -> None:
+    def mutated(state: KeyState, grace_ms: int) -> int:
+        bare = state._replace(committed=Record(state.committed.body, b""))
+        return max(ripe_ms(bare, grace_ms), dedup.ends_ms(state.committed.dedup_table))
+
+    ripe_ms = purge_plan.ripe_ms
+    for module in (purge_plan, steps, scheduler):
+        patch.setattr(module, "ripe_ms", mutated)
 
 
 def purge_batch_shares_its_first_outcome(patch: Patcher) -> None:
-    ack = BatchAcks.ack
-
-    def first(self: Any, own: bytes) -> None:
-        ack(self, self._acks[0] if len(own) == ACK_BYTES and self._acks[0] else own)
-
-    patch.setattr(BatchAcks, "ack", first)
+    outcomes = PurgeBatches._outcomes
+    patch.setattr(PurgeBatches, "_outcomes", lambda self, *reply: outcomes(self, *reply)[:1] * reply[-1])
 
 
 def purge_skips_settle_step(patch: Patcher) -> None:
     remove = Register.remove
 
-    def settle(self: Any, ballot: Any, now_ms: int, grace_ms: int) -> Any:
-        return Verdict.REPEAT
+    def at_once(self: Any, ballot: Any) -> Any:
+        self.settle(ballot)
+        return remove(self, ballot)
 
-    def at_once(self: Any, ballot: Any, horizon: Any) -> Any:
-        key_state = self.latest
-        if key_state.committed_ballot == ballot:
-            self.latest = key_state._replace(settled=True)
-        verdict = remove(self, ballot, horizon)
-        if verdict is not Verdict.DONE:
-            self.latest = key_state
-        return verdict
-
-    patch.setattr(Register, "settle", settle)
+    patch.setattr(PurgeSteps, "_settle", lambda self, register, ballot: m.PURGE_DONE)
     patch.setattr(Register, "remove", at_once)
 
 
 def purge_skips_grace_period(patch: Patcher) -> None:
-    patch.setattr(View, "settle_after_ms", lambda view, name: 0)
+    patch.setattr(View, "settle_after_ms_in", lambda view, store: 0)
 
 
 def stale_writes_are_accepted(patch: Patcher) -> None:
@@ -214,19 +301,13 @@ def fold_assumes_purge_only_for_absent_keys(patch: Patcher) -> None:
 
 
 def purge_drops_live_dedup_table(patch: Patcher) -> None:
-    patch.setattr(dedup, "ends_ms", lambda encoded: 0)
-    patch.setattr(Round, "anchor", lambda self: self.ballot if self.record.body == self.base.body else NO_BALLOT)
-    purgeable = Register._purgeable
+    ripe_ms = purge_plan.ripe_ms
 
-    def mutated(self: Any, ballot: Any) -> Any:
-        key_state = self.latest
-        if key_state.committed_ballot:
-            self.latest = key_state._replace(committed=key_state.committed._replace(dedup_table=b""))
-        verdict = purgeable(self, ballot)
-        self.latest = key_state
-        return verdict
+    def mutated(state: KeyState, grace_ms: int) -> int:
+        return ripe_ms(state._replace(committed=Record(state.committed.body, b"")), grace_ms)
 
-    patch.setattr(Register, "_purgeable", mutated)
+    for module in (purge_plan, steps, scheduler):
+        patch.setattr(module, "ripe_ms", mutated)
 
 
 def read_repair_spreads_settled_tombstones(patch: Patcher) -> None:
@@ -252,7 +333,7 @@ def commit_ignores_floor(patch: Patcher) -> None:
 
 def expired_value_is_dropped_without_tombstone(patch: Patcher) -> None:
     """Each replica drops an expired value by its own clock, without a tombstone or any coordination."""
-    original = Tombstones.on_row
+    original = PurgeSteps.on_row
 
     def drop(self: Any, key: bytes, key_state: Any) -> bool:
         expires_ms = body_times(key_state.committed.body)[0] if key_state.committed.body else 0
@@ -264,9 +345,13 @@ def expired_value_is_dropped_without_tombstone(patch: Patcher) -> None:
         ):
             register = self._registers.get(key)
             horizon = ballot_greatest_at(timestamp_from_ms(self._clock.wall_ms() + self._view.max_offset_ms))
-            if not register.pins and register.latest == key_state and register._raise_floor(NO_BALLOT, horizon) == 0:
-                self._registers.remove(register, lambda: None)
+            if not register.pins and register.latest == key_state and register._raise_floor(horizon) == 0:
+                self._registers.remove(register)
                 return False
         return original(self, key, key_state)
 
-    patch.setattr(Tombstones, "on_row", drop)
+    patch.setattr(PurgeSteps, "on_row", drop)
+
+
+def read_ignores_the_tombstone_of_an_unexpired_value(patch: Patcher) -> None:
+    patch.setattr(reads, "may_miss_strong_write", lambda states, body, _: may_miss_strong_write(states, body, 1 << 62))

@@ -74,10 +74,6 @@ def settled_tombstone_supersedes_entries(patch: Patcher) -> None:
     patch.setattr(register, "entry_visible", mutated)
 
 
-def settling_ignores_recent_promises(patch: Patcher) -> None:
-    patch.setattr(register, "ROUND_MS_MAX", 0)
-
-
 def proposal_lifts_the_floor(patch: Patcher) -> None:
     patch.setattr(Register, "_may_be_purged", lambda self: self.is_absent)
 

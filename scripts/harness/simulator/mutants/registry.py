@@ -26,7 +26,6 @@ from scripts.harness.simulator.mutants import (
     digests,
     durability,
     eventual_writes,
-    expiry,
     fairness,
     hash_tags,
     headers,
@@ -529,9 +528,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(purge.purge_skips_unreachable_replicas, "R35", RESURRECTED, bias=PURGES_WITH_OUTAGES),
-    Mutant(
-        purge.purge_round_ignores_what_replicas_hold, "R149", "a purge deletes a new value", bias=PURGES_WITH_MISSES
-    ),
+    Mutant(purge.purge_ignores_committed_ballots, "R35", "a purge deletes a new value", bias=PURGES_WITH_MISSES),
     Mutant(purge.all_stores_have_the_default_grace, "R35, R37", RESURRECTED, 40, SIDE_STORES),
     Mutant(purge.index_loses_distant_keys, "R254", "an expired value stays", 40, SIDE_STORES),
     Mutant(purge.new_primary_waits_for_the_full_walk, "R254", "an expired value stays", 60, MOVED_SESSIONS),
@@ -695,7 +692,6 @@ MUTANTS: Final = (
     Mutant(calls.complete_count_reads_one_replica, "R107", STALE, 200, EVERYDAY),
     Mutant(lost_writes.housekeeping_takes_the_rounds_ballot, "R109", LOST, 60, HOUSEKEEPING),
     Mutant(purge.expiry_skips_its_prepare, "R15, R63", LOST, 20, RENEWALS),
-    Mutant(expiry.freeing_round_skips_its_prepare, "R255", LOST, 20, RENEWALS),
     Mutant(lost_writes.delete_of_absent_key_writes_nothing, "R110", RESURRECTED, 30, CUT_OFF),
     Mutant(lost_writes.client_forgets_where_its_write_is, "R111", "a call misses its client's write", 90, SLOW_PEER),
     Mutant(lost_writes.client_accepts_an_outdated_read, "R112", "a client's read goes back", 30, CUT_OFF),

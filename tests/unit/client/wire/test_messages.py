@@ -42,6 +42,7 @@ SPECIAL: dict[tuple[type[m.Message], str], Any] = {
     (m.PrepareBatch, "items"): [[b"b"] * 3],
     (m.AcceptBatch, "items"): [[b"b"] * 7],
     (m.ReadBatch, "items"): [[b"b"]],
+    (m.PurgeStep, "items"): [[b"b"] * 2],
     (m.PurgeBatch, "items"): [[b"b"] * 2],
     (m.BatchReply, "acks"): [b"b", None],
     (m.Failed, "outcome"): "unknown",

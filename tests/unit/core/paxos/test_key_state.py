@@ -146,7 +146,7 @@ def test_a_computed_value_waits_until_no_replica_can_expose_the_purged_tombstone
     assert (kind(on_settled), on_settled.record.body, on_settled.needs_accept) == (CONFLICT, PURGE_PLACEHOLDER, True)
     on_placeholder = run(PLACEHOLDER, fill())
     assert (kind(on_placeholder), on_placeholder.record, on_placeholder.needs_accept) == (CONFLICT, PLACEHOLDER, False)
-    assert kind(run(PLACEHOLDER, fill(), is_anchored=True)) == APPLIED
+    assert kind(run(PLACEHOLDER, fill(), is_settled=True)) == APPLIED
 
 
 def test_a_discarded_computed_value_does_not_cancel_the_accept_that_another_operation_needs():

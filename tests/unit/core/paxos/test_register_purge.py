@@ -3,145 +3,97 @@
 from __future__ import annotations
 
 import pytest
-from unit.core.builders import MS, ballot, entry, key_state, record, register
+from unit.core.builders import MS, ballot, entry, holding, key_state, record, register
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION
-from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, Entry, KeyState
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, KeyState
 from kvnode.core.model.version import ballot_greatest_at
-from kvnode.core.paxos.register import Register, Verdict, make_digest
+from kvnode.core.paxos.change import apply
+from kvnode.core.paxos.register import Verdict, make_digest
 
-GRACE_MS = 1000
 HORIZON = ballot_greatest_at((MS + 500) << 16)
-TOMBSTONE = key_state(committed=5, value=b"")
-ANCHORED = TOMBSTONE._replace(anchored_ms=MS)
-SETTLED = ANCHORED._replace(settled=True)
+TOMBSTONE = key_state(committed=3, value=b"")
+EXPIRED = holding(record(3, expires_at_ms=MS))
+SETTLED = key_state(committed=5, value=b"", settled=True)
 
 
-def test_the_three_steps_leave_nothing_but_a_floor() -> None:
-    acceptor = register(TOMBSTONE, promised=9)
-    assert acceptor.anchor(ballot(5), MS) is Verdict.DONE
-    assert acceptor.settle(ballot(5), MS + GRACE_MS, GRACE_MS) is Verdict.DONE
+@pytest.mark.parametrize("state", [TOMBSTONE, EXPIRED])
+def test_the_three_steps_leave_nothing_but_a_floor(state: KeyState) -> None:
+    acceptor = register(state)
+    assert acceptor.holds_just(ballot(3))
+    assert [step(ballot(5)) for step in (acceptor.promise_purge, acceptor.settle)] == [Verdict.DONE] * 2
     acceptor.pins += 1
     acceptor.on_durable(acceptor.latest)
-    assert acceptor.remove(ballot(5), HORIZON) is Verdict.DONE
+    assert acceptor.remove(ballot(5)) is Verdict.DONE
     acceptor.invariants()
     assert acceptor.latest == EMPTY_KEY_STATE
-    assert acceptor.floor == acceptor.promise == ballot(9), "C11: the floor is not below the promise"
+    assert acceptor.floor == acceptor.promise == ballot(5)
 
 
-@pytest.mark.reaches("anchor-repeated", "settle-repeated")
-def test_repeated_steps_are_acknowledged_and_keep_their_time() -> None:
-    acceptor = register(ANCHORED)
-    assert acceptor.anchor(ballot(5), MS + 500) is Verdict.REPEAT
-    assert acceptor.latest.anchored_ms == MS
-    acceptor = register(SETTLED)
-    assert acceptor.anchor(ballot(5), MS + 500) is Verdict.REPEAT
-    assert acceptor.settle(ballot(5), MS, GRACE_MS) is Verdict.REPEAT
+@pytest.mark.parametrize("state", [TOMBSTONE, EXPIRED])
+def test_the_settled_tombstone_is_the_one_that_a_round_would_propose(state: KeyState) -> None:
+    acceptor = register(state, promised=5)
+    acceptor.settle(ballot(5))
+    assert acceptor.latest.committed == apply(ballot(5), state.committed, NO_ENTRY, [], MS).record
 
 
-@pytest.mark.parametrize("elapsed_ms", [-10_000, 0, GRACE_MS - 1])
-@pytest.mark.reaches("settle-too-early")
-def test_a_tombstone_is_not_settled_before_the_grace_period_ends(elapsed_ms: int) -> None:
-    acceptor = register(ANCHORED)
-    assert acceptor.settle(ballot(5), MS + elapsed_ms, GRACE_MS) is Verdict.TOO_EARLY
-    assert acceptor.latest == ANCHORED
+@pytest.mark.parametrize(
+    "state",
+    [EMPTY_KEY_STATE, key_state(committed=2), key_state(committed=4), key_state(4, 3), key_state(0, 3, entry(3, 1))],
+)
+def test_any_other_row_differs_from_the_coordinators(state: KeyState) -> None:
+    assert not register(state).holds_just(ballot(3))
+    assert not register(state).holds_just(NO_BALLOT)
 
 
-def test_the_purge_steps_must_run_in_order() -> None:
-    acceptor = register(TOMBSTONE)
-    assert acceptor.settle(ballot(5), MS + 10 * GRACE_MS, GRACE_MS) is Verdict.TOO_EARLY
-    for state in (TOMBSTONE, ANCHORED):
-        acceptor = register(state)
-        assert acceptor.remove(ballot(5), HORIZON) is Verdict.MISMATCH
-        assert acceptor.latest == state
+@pytest.mark.parametrize("promised", [5, 6])
+def test_a_batch_needs_a_ballot_above_the_promise(promised: int) -> None:
+    acceptor = register(TOMBSTONE, promised=promised)
+    assert (acceptor.promise_purge(ballot(5)), acceptor.promise) == (Verdict.NACK, ballot(promised))
 
 
-OTHERS = [
-    EMPTY_KEY_STATE,
-    key_state(committed=4, value=b""),
-    key_state(committed=6, value=b""),
-    key_state(committed=5),
-    key_state(6, 5, value=b""),
-    key_state(5, value=b""),
-    key_state(committed=5, value=b"", overlay=entry(5, 1)),
-    key_state(committed=5, value=b"", overlay=entry(5, 1, b"")),
-    key_state(committed=5, value=b"", overlay=entry(6, 1)),
-    TOMBSTONE._replace(committed=record(5, b"", dedup_table=b"w")),
-]
+@pytest.mark.parametrize(
+    ("state", "promised"),
+    [
+        (TOMBSTONE, 4),
+        (TOMBSTONE, 6),
+        (EMPTY_KEY_STATE, 5),
+        (key_state(committed=3), 5),
+        (holding(record(3, expires_at_ms=MS + 1)), 5),
+        (key_state(4, 3, value=b""), 5),
+        (TOMBSTONE._replace(overlay=entry(3, 1)), 5),
+        (SETTLED, 6),
+        (SETTLED._replace(overlay=entry(0, 1)), 5),
+    ],
+)
+def test_the_later_steps_leave_any_other_state_unchanged(state: KeyState, promised: int) -> None:
+    acceptor = register(state, promised=promised)
+    assert (acceptor.settle(ballot(5)), acceptor.remove(ballot(5))) == (Verdict.MISMATCH, Verdict.MISMATCH)
+    assert (acceptor.latest, acceptor.floor) == (state, NO_BALLOT)
 
 
-@pytest.mark.parametrize("state", OTHERS)
-@pytest.mark.parametrize("settled", [False, True])
-def test_a_purge_step_leaves_any_other_state_unchanged(state: KeyState, settled: bool) -> None:
-    state = state._replace(settled=settled and bool(state.committed_ballot) and not state.accepted_ballot)
-    acceptor = Register(state, NO_BALLOT)
-    for verdict in (
-        acceptor.anchor(ballot(5), MS),
-        acceptor.settle(ballot(5), MS + GRACE_MS, GRACE_MS),
-        acceptor.remove(ballot(5), HORIZON),
-    ):
-        assert verdict is Verdict.MISMATCH
-    assert acceptor.latest == state
-
-
-@pytest.mark.reaches("purge-step-finds-entry")
-def test_an_entry_based_on_an_absent_key_prevents_removing_a_settled_tombstone() -> None:
-    acceptor = register(SETTLED)
-    assert acceptor.store(entry(0, 1)) is Verdict.DONE
-    assert acceptor.remove(ballot(5), HORIZON) is Verdict.MISMATCH
-    assert acceptor.latest.overlay == entry(0, 1)
-
-
-@pytest.mark.parametrize(("floor", "verdict"), [(4, Verdict.MISMATCH), (5, Verdict.GONE), (6, Verdict.GONE)])
-def test_a_purge_step_reports_an_already_removed_key_as_gone(floor: int, verdict: Verdict) -> None:
-    acceptor = register(EMPTY_KEY_STATE, floor=floor)
-    assert acceptor.anchor(ballot(5), MS) is verdict
-    assert acceptor.settle(ballot(5), MS, 0) is verdict
-    assert acceptor.remove(ballot(5), HORIZON) is verdict
+def test_a_tombstone_that_is_not_settled_is_not_removed() -> None:
+    assert register(key_state(committed=5, value=b"")).remove(ballot(5)) is Verdict.MISMATCH
 
 
 @pytest.mark.reaches("floor-beyond-horizon")
 def test_a_far_future_promise_does_not_become_a_floor() -> None:
-    acceptor = register(SETTLED)
+    acceptor = register()
     acceptor.promised = ballot(9, ms=MS + 60_000)
-    assert acceptor.remove(ballot(5), HORIZON) is Verdict.TOO_EARLY
-    assert (acceptor.latest, acceptor.floor) == (SETTLED, NO_BALLOT)
+    assert (acceptor.forget_promise(HORIZON), acceptor.floor) == (Verdict.TOO_EARLY, NO_BALLOT)
 
 
 def test_a_floor_never_decreases() -> None:
     acceptor = register(SETTLED, floor=20)
-    acceptor.remove(ballot(5), HORIZON)
-    assert acceptor.floor == ballot(20)
+    assert (acceptor.remove(ballot(5)), acceptor.floor) == (Verdict.DONE, ballot(20))
 
 
-@pytest.mark.parametrize(
-    ("change", "state"),
-    [("accept", ANCHORED), ("accept", SETTLED), ("commit", ANCHORED), ("commit", SETTLED), ("store", ANCHORED)],
-)
-def test_any_change_stops_the_purge_and_only_a_commit_unsettles(change: str, state: KeyState) -> None:
-    """The purge of the old tombstone must not continue over newer data."""
-    acceptor = register(state)
-    if change == "accept":
-        acceptor.accept(ballot(6), record(6), NO_VERSION, ballot(7))
-    elif change == "commit":
-        acceptor.commit(ballot(6), record(6, b""))
-    else:
-        acceptor.store(entry(5, 1))
-    assert acceptor.latest.anchored_ms == 0
-    assert acceptor.latest.settled == (state is SETTLED and change == "accept")
-
-
-def test_a_promise_does_not_reset_the_anchored_state() -> None:
-    acceptor = register(ANCHORED)
-    assert acceptor.prepare(ballot(6), MS, 500) is Verdict.DONE
-    acceptor.latest = acceptor.latest._replace(promised=ballot(6))
-    assert acceptor.settle(ballot(5), MS + GRACE_MS, GRACE_MS) is Verdict.DONE
-
-
-def test_settling_drops_a_superseded_entry() -> None:
-    hidden = Register(ANCHORED._replace(overlay=Entry(entry(4, 1))), NO_BALLOT)
-    assert hidden.settle(ballot(5), MS + GRACE_MS, GRACE_MS) is Verdict.DONE
-    assert hidden.latest.overlay == NO_ENTRY
+def test_only_a_commit_unsettles() -> None:
+    acceptor = register(SETTLED)
+    acceptor.accept(ballot(6), record(6), NO_VERSION, ballot(7))
+    assert acceptor.latest.settled
+    acceptor.commit(ballot(6), record(6))
+    assert not acceptor.latest.settled
 
 
 # -- Visibility during a purge (R6, R38)
@@ -149,24 +101,24 @@ def test_settling_drops_a_superseded_entry() -> None:
 
 def test_the_settled_tombstone_is_visible_until_the_removal_is_durable() -> None:
     acceptor = register(SETTLED)
-    acceptor.remove(ballot(5), HORIZON)
+    acceptor.remove(ballot(5))
     acceptor.pins += 1
     assert acceptor.durable == SETTLED
     acceptor.invariants()
-    acceptor.on_removed()
+    acceptor.on_durable(EMPTY_KEY_STATE)
     assert acceptor.durable == EMPTY_KEY_STATE
 
 
 def test_a_key_recreated_before_the_removal_is_durable_exposes_no_old_commit() -> None:
     acceptor = register(SETTLED)
-    acceptor.remove(ballot(5), HORIZON)
+    acceptor.remove(ballot(5))
     acceptor.pins += 1
     assert acceptor.accept(ballot(8), record(8), NO_VERSION, ballot(9)) is Verdict.DONE
     accepted = acceptor.latest
     acceptor.pins += 1
     acceptor.invariants()
-    acceptor.on_removed()
-    assert acceptor.durable == SETTLED
+    acceptor.on_durable(EMPTY_KEY_STATE)
+    assert acceptor.durable == EMPTY_KEY_STATE
     assert acceptor.accept(ballot(10), record(10), NO_VERSION, ballot(11)) is Verdict.DONE
     acceptor.pins += 1
     acceptor.on_durable(accepted)
@@ -178,11 +130,11 @@ def test_a_key_recreated_before_the_removal_is_durable_exposes_no_old_commit() -
 
 def test_a_commit_after_the_removal_is_visible_immediately() -> None:
     acceptor = register(SETTLED)
-    acceptor.remove(ballot(5), HORIZON)
+    acceptor.remove(ballot(5))
     acceptor.pins += 1
     assert acceptor.commit(ballot(8), record(8)) is Verdict.DONE
     assert acceptor.durable.committed_ballot == ballot(8)
-    acceptor.on_removed()
+    acceptor.on_durable(EMPTY_KEY_STATE)
     assert acceptor.durable == acceptor.latest
     acceptor.invariants()
 
@@ -191,9 +143,9 @@ def test_the_digest_of_a_removed_key_carries_its_floor() -> None:
     """R37."""
     acceptor = register(SETTLED)
     acceptor.digest = make_digest(acceptor.durable, acceptor.floor)
-    acceptor.remove(ballot(5), HORIZON)
+    acceptor.remove(ballot(5))
     acceptor.pins += 1
-    acceptor.on_removed()
+    acceptor.on_durable(EMPTY_KEY_STATE)
     assert acceptor.digest == b""
     assert ballot(5) in make_digest(acceptor.durable, acceptor.floor)
 

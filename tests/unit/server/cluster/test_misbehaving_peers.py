@@ -50,9 +50,7 @@ def messages_for(key: bytes) -> list[m.Message]:
         m.Records(0, EPOCH, [key, NO_BALLOT, b"", b"", ENTRY]),
         m.Hints(1, EPOCH, [key, BALLOT, BODY, b"", ENTRY]),
         m.Records(1, EPOCH, [key, BALLOT, BODY, b"", ENTRY]),
-        m.PurgeBatch(-256, EPOCH, m.PURGE_ANCHOR, [(key, BALLOT)]),
-        m.PurgeBatch(-256, EPOCH, m.PURGE_SETTLE, [(key, BALLOT)]),
-        m.PurgeBatch(-256, EPOCH, m.PURGE_REMOVE, [(key, BALLOT)]),
+        *(m.PurgeStep(1, EPOCH, step, BALLOT, [(key, BALLOT)]) for step in range(len(m.PURGE_STEPS))),
     ]
 
 

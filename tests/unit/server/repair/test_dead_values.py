@@ -10,7 +10,7 @@ from simulation.small import CONFIG, inside, serving
 
 import kvclient
 from kvnode.config import StoreConfig
-from kvnode.server.repair.purge import Purge
+from kvnode.server.repair.purge.scheduler import Purge
 
 pytestmark = [pytest.mark.patches, pytest.mark.slow]
 SECRET = "12 Erased Street"
@@ -111,7 +111,8 @@ async def test_the_sum_of_a_deleted_counter_goes_once_no_retry_needs_it(world, n
 @inside(serving)
 async def test_a_purged_key_leaves_the_due_index(world, no_purge):
     for host in world.hosts:  # as a crash or a change of the ring can leave it
-        host.node.background.purge.index.add(b"\0\0default\0" + SECRET.encode(), 1 << 50, holds_value=True)
+        host.node.background.purge.index.add(b"\0\0default\0" + SECRET.encode(), 1 << 50)
+        host.node.background.purge.index.flush(0)
     await asyncio.sleep(0.1)
     assert len(holders(world)) == 3
     assert (await compact(world), holders(world)) == ([""] * 3, [])

@@ -61,7 +61,7 @@ class Replica:
     def write(self, row):
         register = self.registers.get(KEY)
         register.latest = row
-        self.registers._write(register)
+        self.registers.write(register)
 
     def insert(self, row):
         register = self.registers.blank(KEY)
@@ -130,7 +130,7 @@ def another_key_of_the_partition_is_purged():
     replica.check_digest()
     purged = replica.registers.get(OTHER)
     purged.floor = ballot(5)
-    replica.registers.remove(purged, lambda: None)
+    replica.registers.remove(purged)
     replica.finish(replica.check_digest)
     assert Digest(replica.registers.digest_for_peer(KEY)).floor == ballot(5)
 
@@ -430,7 +430,7 @@ def test_the_cache_returns_to_its_limit_when_larger_values_replace_small_ones(ca
         else:
             register = registers.get(small[number])
             register.latest = state(1, 16_000)
-            registers._write(register)
+            registers.write(register)
     replica.finish()
     for _ in range(3):
         registers.tick(0.0)

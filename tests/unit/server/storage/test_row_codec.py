@@ -20,15 +20,14 @@ ballots = st.binary(min_size=BALLOT_BYTES, max_size=BALLOT_BYTES).map(Ballot)
 records = st.builds(Record, st.binary(min_size=60, max_size=300), st.binary(max_size=100))
 proposals = st.one_of(st.just((NO_BALLOT, NO_RECORD)), st.tuples(ballots, records))
 key_states = st.builds(
-    lambda promised, accepted, committed, overlay, settled, anchored_ms: KeyState(
-        promised, *accepted, *committed, Entry(overlay), settled, anchored_ms
+    lambda promised, accepted, committed, overlay, settled: KeyState(
+        promised, *accepted, *committed, Entry(overlay), settled
     ),
     st.one_of(st.just(NO_BALLOT), ballots),
     proposals,
     proposals,
     st.binary(max_size=200),
     st.booleans(),
-    st.one_of(st.just(0), st.integers(1, 2**48)),
 )
 keys = st.binary(min_size=3, max_size=100)
 
@@ -45,7 +44,7 @@ SOME = [
     EMPTY_KEY_STATE,
     FULL,
     FULL._replace(accepted_ballot=NO_BALLOT, accepted=NO_RECORD),
-    FULL._replace(settled=False, anchored_ms=1),
+    FULL._replace(settled=False),
 ]
 
 
@@ -168,3 +167,10 @@ def test_a_committed_body_is_encoded_like_its_state(size: int) -> None:
     ballot, body = Ballot(b"\1" * BALLOT_BYTES), b"b" * size
     state = EMPTY_KEY_STATE._replace(committed_ballot=ballot, committed=Record(body, b""))
     assert row_codec.encode_committed(b"key", ballot, body) == row_codec.encode(b"key", state)
+
+
+def test_the_anchored_time_in_a_row_of_an_earlier_release_is_skipped() -> None:
+    row, ballots_end = bytearray(row_codec.content(FULL)), 22 + 3 * BALLOT_BYTES
+    row[1] |= 16
+    row[ballots_end:ballots_end] = (1_800_000_000_000).to_bytes(8)
+    assert row_codec.decode(KEY, row_codec.with_checksum(KEY, bytes(row))) == FULL

@@ -132,7 +132,7 @@ def test_an_unparsable_block_of_a_sparse_table_does_not_hide_the_rows_of_other_t
     directory, options = crashed(tmp_path, flushed=True), database_options(LIMITS)
     database = Rdict(str(directory / "rows"), options, {"default": options})
     for number in range(0, ROWS, 100):
-        database[key(number)] = row_codec.encode(key(number), key_state(number + 1)._replace(anchored_ms=number))
+        database[key(number)] = row_codec.encode(key(number), key_state(number + 1)._replace(settled=True))
     database.flush()
     database.close()
     table = max((directory / "rows").glob("*.sst"))

@@ -12,6 +12,7 @@ from support.purge_steps import (
     WINDOW_S,
     absent_everywhere,
     delete_and_purge,
+    has_value,
     purge_world,
     purge_world_at_step,
     removed_at,
@@ -27,10 +28,9 @@ from kvnode.core.model.version import ballot_make, ballot_ms
 from kvnode.server import messages as m
 from kvnode.server.cluster.repair_budget import BYTES_PER_S
 from kvnode.server.repair import proposal_resolver
-from kvnode.server.repair.purge import Purge
-from kvnode.server.repair.purge_queue import Shares
+from kvnode.server.repair.purge.scheduler import Purge
 
-STEPS = [m.PURGE_ANCHOR, m.PURGE_SETTLE, m.PURGE_REMOVE]
+STEPS = [m.PURGE_PROMISE, m.PURGE_SETTLE, m.PURGE_REMOVE]
 
 
 def tombstones(world: World, index: int) -> dict[str, Any]:
@@ -49,7 +49,7 @@ def test_purge_removes_the_row_and_raises_the_floor_above_it() -> None:
     """R35, R36"""
     world, a, b, c = purge_world()
     ballot = world.register(a, "k").latest.committed_ballot
-    world.run(WINDOW_S + GRACE_S - 5.0)
+    world.run(GRACE_S)
     assert not removed_at(world, a), "it was purged before gc_grace"
     world.run(GRACE_S)
     assert absent_everywhere(world)
@@ -98,7 +98,9 @@ def test_live_key_is_not_purged() -> None:
         "count": None,
         "waiting": 0,
         "purged": 0,
+        "late_s": 0.0,
         "blocked": 0,
+        "blocked_because": [],
         "waits_for": {},
         "overflowed": 0,
         "slows_writers": False,
@@ -156,14 +158,13 @@ def test_write_between_purge_steps_survives(kind: int, reached: int, is_strong: 
 def test_primary_detects_a_missed_round_with_the_same_version(is_settled: bool) -> None:
     """A rejected retry is recorded in the tombstone without changing its version (R23), so hash trees miss it.
 
-    The primary has anchored the tombstone, or was the first to settle it.
+    The primary's tombstone is in its grace period, or it was the first to settle it.
     """
     world, a, b, _, lost = purge_world_at_step(m.PURGE_SETTLE)
     if not is_settled:
         world, a, b, _ = purge_world()
-        world.run(WINDOW_S + GRACE_S / 2)
+        world.run(GRACE_S / 2)
     key_state = world.register(a, "k").latest
-    assert key_state.anchored_ms
     assert key_state.settled is is_settled
     for host in world.hosts:
         host.node.hints.is_on = False
@@ -175,43 +176,16 @@ def test_primary_detects_a_missed_round_with_the_same_version(is_settled: bool) 
     assert absent_everywhere(world), "the tombstone was never purged"
 
 
-@pytest.mark.reaches("purge-starts-over")
-def test_a_long_queue_does_not_forget_that_a_tombstone_has_diverged() -> None:
-    """Only a round repairs the tombstone, and the row does not show that it needs one."""
-    store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
-    world = World(3, store=store, limits=Limits(purge_keys_max=16))
-    a, b, _c = world.owners("k")
-    names = names_beside(world, 8)
-    for name in names[:4]:  # four tombstones fill the queue throughout their grace period
-        world.write(name, None, a)
-    world.run(GRACE_S / 2)
-    world.write("k", None, a)
-    world.run(5.0)
-    assert world.register(a, "k").latest.anchored_ms
-    for host in world.hosts:
-        host.node.hints.is_on = False
-    with isolated(world, a):
-        assert finished(world, world.put("k", b"x", b, etag="AAAA", attempt=2, timeout_ms=100)).kind is m.Conflict
-        settle(world)
-    world.run(GRACE_S - 20.0)
-    for name in names[4:]:
-        world.write(name, None, a)
-    world.run(GRACE_S - 20.0)
-    ballots = {world.register(index, "k").latest.committed_ballot for index in world.owners("k")}
-    assert len(ballots) == 1
-
-
 @pytest.mark.slow
-@pytest.mark.reaches("purge-step-after-removal")
+@pytest.mark.patches
 def test_competing_primaries_purge_safely() -> None:
-    """Two nodes with different configurations can both start a purge."""
+    """Two nodes that suspect each other can both start a batch."""
     world, a, b, c = purge_world()
     for _ in range(40):
         for index in (b, c):
-            purge = world.hosts[index].node.background.purge
-            if not purge._queue.is_tracked(world.row_key("k")):
-                purge._queue.track(world.row_key("k"))
-                purge._queue._schedule(world.row_key("k"), world.now_ms(index), holds_value=False)
+            reminders = world.hosts[index].node.background.purge.reminders
+            reminders.is_purger = lambda placement: True
+            reminders.remind(world.row_key("k"), 0, world.now_ms(index))
         world.run(10.0)
         assert world.read("k", c) is None
         world.invariants()
@@ -234,45 +208,37 @@ def test_step_that_arrives_during_the_removal_leaves_no_empty_row() -> None:
     assert removed_at(world, a)
 
 
-@pytest.mark.reaches("purge-step-finds-other-record")
-def test_step_for_another_ballot_does_nothing() -> None:
-    """A purge stops if another round has superseded its tombstone."""
-    world, a, b, _c, caught = purge_world_at_step(m.PURGE_SETTLE)
-    caught.stop()
-    before = world.register(b, "k").latest
-    answers = catch(world, m.BatchReply, source=b)
-    for kind in STEPS:
-        world.post(a, b, m.PurgeBatch(-256, 1, kind, [(world.row_key("k"), ballot_make(1 << 60, 1, 1, 1))]))
-    world.run()
-    assert world.register(b, "k").latest == before
-    assert [message.acks[0][0] for _, _, message in answers.messages] == [m.PURGE_OTHER] * 3
-
-
-@pytest.mark.reaches("remove-before-settle")
-def test_replica_does_not_settle_before_its_own_grace_period_ends() -> None:
-    """R35: a coordinator whose clock jumped ahead sends the step too early, so each replica checks its own clock."""
-    world, a, b, _c = purge_world()
-    world.run(WINDOW_S + 20.0)
-    assert world.register(b, "k").latest.anchored_ms
-    ballot = world.register(b, "k").latest.committed_ballot
-    world.post(a, b, m.PurgeBatch(-256, 1, m.PURGE_SETTLE, [(world.row_key("k"), ballot)]))
-    world.post(a, b, m.PurgeBatch(-256, 1, m.PURGE_REMOVE, [(world.row_key("k"), ballot)]))
-    world.run()
-    assert not world.register(b, "k").latest.settled
-
-
 @pytest.mark.slow
-def test_replica_that_was_down_gets_a_full_grace_period() -> None:
-    """R35: step 2 starts gc_grace after the last of the N replicas got the tombstone."""
-    world, a, b, c = purge_world()
-    with isolated(world, c):
-        world.run(3 * GRACE_S)
-        assert tombstones(world, a)["waits_for"] == {world.config.nodes[c].id: 1}
-    world.run(GRACE_S - 5.0)
-    assert not any(world.register(index, "k").latest.settled for index in (a, b, c))
-    world.run(GRACE_S)
+def test_while_a_replica_is_down_for_a_day_the_others_free_the_values_and_later_purge_them() -> None:
+    world, a, b, c = purge_world(deleted=False, put_first=False)
+    put(world, b"v", a, ttl_ms=200_000, timeout_ms=100)
+    settle(world)
+    world.crash(c)
+    world.run(210.0)
+    assert [has_value(world, at) for at in (a, b)] == [False, False]
+    for at in (a, b):
+        world.set_clock(at, 86_400_000)
+    world.run(60.0)
+    assert tombstones(world, a)["waits_for"] == {world.config.nodes[c].id: 1}
+    world.restart(c, offset_ms=86_400_000)
+    world.run(2 * GRACE_S)
     assert absent_everywhere(world)
     assert tombstones(world, a)["waits_for"] == {}
+
+
+def test_no_batch_reaches_a_replica_of_the_last_release_and_values_are_still_freed() -> None:
+    """R272: that release would close the link."""
+    world, a, b, c = purge_world(deleted=False, put_first=False)
+    world.hosts[a].node.peers.nodes[c].version = m.PURGE_STEP_VERSION - 1
+    steps = catch(world, m.PurgeStep, optional=True)
+    put(world, b"v", a, ttl_ms=120_000, timeout_ms=100)
+    world.run(130.0 + GRACE_S)
+    assert (steps.messages, [has_value(world, at) for at in (a, b, c)]) == ([], [False] * 3)
+    assert tombstones(world, a)["blocked_because"] == [f"{world.config.nodes[c].id} runs release 0.13"]
+    steps.stop()
+    world.hosts[a].node.peers.nodes[c].version = m.PURGE_STEP_VERSION
+    world.run(5.0)
+    assert absent_everywhere(world)
 
 
 @pytest.mark.slow
@@ -281,8 +247,8 @@ def test_no_round_starts_while_a_replica_is_suspected() -> None:
     world, a, _b, c = purge_world()
     detector = world.hosts[a].node.peers.detector
     detector.record_heartbeat(c, world.scheduler.now_s)
-    rounds = catch(world, m.PrepareBatch, m.Accept, source=a, optional=True)
-    world.run(WINDOW_S + 20.0)
+    rounds = catch(world, m.PrepareBatch, m.Accept, m.PurgeStep, source=a, optional=True)
+    world.run(GRACE_S + 20.0)
     assert not rounds.messages
     assert tombstones(world, a)["waits_for"] == {world.config.nodes[c].id: 1}
     detector.lost(c)  # no longer suspected
@@ -296,11 +262,11 @@ def test_rewritten_key_is_no_longer_reported_as_blocked() -> None:
     """The key was blocked by a partitioned replica and is then rewritten. It still waits, but not as blocked."""
     world, a, _b, c = purge_world()
     with isolated(world, c):
-        world.run(WINDOW_S + 5.0)
+        world.run(GRACE_S + 10.0)
+        assert tombstones(world, a)["blocked_because"] == [f"{world.config.nodes[c].id} is not responding"]
         assert tombstones(world, a)["waits_for"] == {world.config.nodes[c].id: 1}
     put(world, b"new", a, ttl_ms=19_000, timeout_ms=100)
     world.run(15.0)
-    assert tombstones(world, a)["waiting"] == 1
     assert tombstones(world, a)["waits_for"] == {}
     assert tombstones(world, a)["blocked"] == 0
 
@@ -365,18 +331,9 @@ def test_the_purge_neither_waits_for_the_repair_budget_nor_spends_it() -> None:
     world = World(3, store=store, limits=Limits(repair_operations_per_s=10))
     for number in range(300):
         world.write(f"k{number}", None)
-    world.run(GRACE_S + 10.0)
+    world.run(GRACE_S + 15.0)
     assert sum(tombstones(world, index)["purged"] for index in range(3)) == 300
     assert [host.node.repair_budget.limiter.used_operations for host in world.hosts] == [0, 0, 0]
-
-
-def test_full_purge_queue_does_not_block_the_resolver() -> None:
-    """Only the row walker finds proposals that were accepted before a restart."""
-    world, a, _b, _c = purge_world(deleted=False)
-    propose_and_die(world, a, lambda: world.put("k", b"left", a, timeout_ms=100))
-    world.hosts[a].node.background.purge._queue._shares = Shares(0)
-    world.run(20.0)
-    assert not world.register(a, "k").latest.accepted_ballot
 
 
 @pytest.mark.slow
@@ -386,7 +343,6 @@ def test_keys_that_overflow_the_purge_queue_are_purged() -> None:
     for number in range(40):
         world.write(f"k{number}", None)
     world.run(6 * GRACE_S)
-    assert sum(tombstones(world, index)["overflowed"] for index in range(3)) > 0
     assert all(absent_everywhere(world, f"k{number}") for number in range(40))
 
 
@@ -398,7 +354,7 @@ def test_values_that_expire_one_after_another_share_their_syncs() -> None:
     world.run(2.5)
     engine = world.hosts[0].engine
     before = engine.syncs
-    world.run(3.0)
+    world.run(4.0)
     assert all(world.register(0, f"k{number}").latest.committed.is_tombstone for number in range(100))
     assert 0 < engine.syncs - before <= 25
 
@@ -415,10 +371,10 @@ def test_a_stream_of_tombstones_on_disk_is_read_only_a_few_times(monkeypatch: py
         world.run(1.4)
     world.run(100.0)
     assert tombstones(world, 0)["purged"] == 150
-    assert 0 < len(reads) < 3 * 150
+    assert len(reads) < 150
 
 
-def test_a_value_that_expires_alone_is_freed_at_once_however_many_others_wait() -> None:
+def test_a_value_that_expires_alone_is_freed_within_a_second_however_many_others_wait() -> None:
     """R130: it counts against a budget until then."""
     world = World(1, store=StoreConfig("default", replicas=1))
     for number in range(64):
@@ -426,11 +382,11 @@ def test_a_value_that_expires_alone_is_freed_at_once_however_many_others_wait() 
     world.run(2.0)
     for number in range(5):
         world.write(f"k{number}", b"v", ttl_ms=2000)
-        world.run(2.16)  # each key meets another part of a quarter of a second
+        world.run(3.16)  # each key meets another part of a second
         assert not world.register(0, f"k{number}").latest.overlay, number
 
 
-def test_tombstones_on_disk_are_retried_soon_after_an_outage_if_no_more_arrive() -> None:
+def test_tombstones_on_disk_are_retried_after_an_outage_if_no_more_arrive() -> None:
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
     world = World(3, store=store, limits=Limits(purge_keys_max=32))
     a, _b, c = world.owners("k")
@@ -438,9 +394,9 @@ def test_tombstones_on_disk_are_retried_soon_after_an_outage_if_no_more_arrive()
     with isolated(world, c):
         for name in names:
             world.write(name, None, a)
-        world.run(35.0)
-    world.run(20.0)
-    assert [name for name in names if not world.register(a, name).latest.anchored_ms] == []
+        world.run(GRACE_S + 35.0)
+    world.run(2 * GRACE_S)  # the returning replica needs its own grace period
+    assert [name for name in names if not absent_everywhere(world, name)] == []
 
 
 @pytest.mark.slow
@@ -476,7 +432,7 @@ def test_row_with_only_a_promise_is_replaced_by_the_floor() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.reaches("purge-resumes-after-settle")
+@pytest.mark.reaches("remove-refused")
 def test_floor_is_never_raised_far_ahead_of_the_clock() -> None:
     """A promise from a fast clock would, as a floor, block all new keys in the partition."""
     world, a, b, c, caught = purge_world_at_step(m.PURGE_REMOVE)
@@ -485,7 +441,7 @@ def test_floor_is_never_raised_far_ahead_of_the_clock() -> None:
     caught.release()
     world.run(30.0)
     assert not removed_at(world, b)
-    assert ballot_ms(world.hosts[b].node.registers.floors.get(world.row_key("k")[:2], b"")) == 0  # type: ignore[arg-type]
+    assert ballot_ms(world.hosts[b].node.registers.floors.get(world.row_key("k")[:2], b"")) <= world.now_ms(b)  # type: ignore[arg-type]
     world.run(120.0)
     assert absent_everywhere(world)
     assert world.register(b, "k").promise >= register.promised
@@ -566,7 +522,7 @@ def test_record_below_a_floor_is_repaired_regardless_of_size(value_bytes: int) -
     world, a, _b, c = purge_world()
     names = (f"n{number}" for number in range(1000))
     late = next(name for name in names if world.row_key(name)[:2] == world.row_key("k")[:2])
-    world.run(WINDOW_S + GRACE_S - 10.0)
+    world.run(GRACE_S - 10.0)
     with isolated(world, c):
         put(world, bytes(value_bytes), a, late)
         world.run(1.0)
@@ -575,7 +531,7 @@ def test_record_below_a_floor_is_repaired_regardless_of_size(value_bytes: int) -
         world.crash(c)
     hints = catch(world, m.Hints, target=c)
     world.restart(c)
-    world.run(30.0)
+    world.run(90.0)  # it puts the batch off for a minute
     assert absent_everywhere(world)
     hints.stop()
     world.run(60.0)
@@ -607,7 +563,7 @@ def test_records_below_a_floor_are_repaired_in_batches_from_a_bounded_queue(
 @pytest.mark.parametrize(("key", "ballot"), [(b"\0\0d\0k", b"short"), (b"k", bytes(BALLOT_BYTES))])
 def test_malformed_step_is_rejected(kind: int, key: bytes, ballot: bytes) -> None:
     world, a, b, _c = purge_world(deleted=False)
-    world.post(a, b, m.PurgeBatch(-256, 1, kind, [(key, ballot)]))
+    world.post(a, b, m.PurgeStep(1, 1, kind, ballot, [(key, ballot)]))
     with pytest.raises(m.MessageError):
         world.run()
 
@@ -620,7 +576,7 @@ def test_step_from_another_epoch_is_rejected(kind: int) -> None:
     caught.stop()
     before = world.register(b, "k").latest
     answers = catch(world, m.Refused, source=b)
-    world.post(a, b, m.PurgeBatch(-256, 2, kind, [(world.row_key("k"), before.committed_ballot)]))
+    world.post(a, b, m.PurgeStep(1, 2, kind, before.committed_ballot, [(world.row_key("k"), before.committed_ballot)]))
     world.run()
     assert world.register(b, "k").latest == before
     assert answers.messages[0][2].code == "stale-epoch"

@@ -1,0 +1,135 @@
+"""The coordinator's side of a batch: one ballot and three messages to each replica remove many dead keys (R35).
+
+Suppose that a batch has the keys a, b and c, and that a client has just written b again:
+
+    Step       Keys       Replies
+    Promise    a, b, c    One replica has another row for b, so b leaves the batch
+    Settle     a, c       All replicas have settled both
+    Remove     a, c       The other replicas remove them, and then this node does
+
+A batch keeps no state on the disk, and is never resumed. A key that leaves it goes back to the scheduler.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvclient.wire.values import NO_BALLOT, Ballot
+from kvnode.core.marks import mark
+from kvnode.server import messages as m
+from kvnode.server.cluster.promise_ceiling import Ceiling
+from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps, Waiting
+from kvnode.server.cluster.view import Placement
+from kvnode.server.runtime import Clock
+
+_TIMEOUT_S: Final = 10.0
+"""How long a step waits for a replica that is not suspected. Giving up after the first step costs a round per key."""
+_REFUSAL_S: Final = 15.0
+"""For this long, the status names a replica that has failed a whole step."""
+
+Item = tuple[bytes, Ballot]
+"""A key, and the coordinator's committed ballot for it."""
+
+
+class PurgeBatches:
+    """Runs this node's batches."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        ceiling: Ceiling,
+        clock: Clock,
+        on_end: Callable[[list[Item], dict[bytes, int]], None],
+    ) -> None:
+        """`on_end` gets the items of a batch that has ended, and the outcome of each key that it has not removed."""
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
+        self._ceiling = ceiling
+        self._clock = clock
+        self._on_end = on_end
+        self.running: list[Rpc] = []
+        self.refusals: dict[int, tuple[str, int, float]] = {}
+        """For each replica that has just failed a whole step: the reason, the number of keys, and the time."""
+
+    def obstacle(self, placement: Placement) -> tuple[int, str]:
+        """Return a replica that keeps a batch from running and the reason, or (-1, "") if it can run (R272).
+
+        If the reason concerns the whole ring, the replica is -1 too.
+        """
+        for index in placement.owners:
+            if not self._peers.responsive >> index & 1:
+                return index, "is not responding"
+            if index != self._view.local and self._peers.nodes[index].version < m.PURGE_STEP_VERSION:
+                return index, "runs release 0.13"
+        membership = self._view.membership
+        if membership.is_joint:  # streamed data may predate the delete (R42)
+            return -1, "the ring is changing"
+        return -1, "a node is declared dead" if membership.dead else ""
+
+    def start(self, placement: Placement, items: list[Item], time_ms: int) -> None:
+        """Start a batch of keys that have the replicas of `placement`, with a ballot of the time `time_ms`."""
+        rpc = self._rpcs.begin()
+        self.running.append(rpc)
+        rpc.run(self._run(rpc, placement, items, time_ms))
+
+    def tick(self, now_s: float) -> None:
+        """Stop waiting for suspected replicas, because the keys behind their batches may hold values."""
+        for rpc in [each for each in self.running if each.pending & ~self._peers.responsive]:
+            rpc.expire()
+        if self.refusals:
+            self.refusals = {index: each for index, each in self.refusals.items() if each[2] + _REFUSAL_S > now_s}
+
+    def _run(self, rpc: Rpc, placement: Placement, items: list[Item], time_ms: int) -> Steps:
+        failed = yield from self._purge(rpc, placement, items, time_ms)
+        # A key that is read by rounds again and again would never have a promise below the old ballot (R272).
+        if promised := [item for item in items if failed and failed.get(item[0]) == m.PURGE_PROMISED]:
+            mark("purge-takes-current-ballot")
+            for key, _ in promised:
+                del failed[key]
+            failed.update((yield from self._purge(rpc, placement, promised, self._clock.wall_ms())))
+        self.running.remove(rpc)
+        self._on_end(items, failed)
+
+    def _purge(self, rpc: Rpc, placement: Placement, items: list[Item], time_ms: int) -> Waiting[dict[bytes, int]]:
+        """Take the keys through all steps, and return the outcome of each key that has dropped out."""
+        ballot, _ = self._ceiling.ballot(NO_BALLOT, time_ms)
+        failed: dict[bytes, int] = {}
+        for step, replicas in self._plan(placement):
+            # A replica may have come back with release 0.13, which would close the link.
+            if self.obstacle(placement)[1]:
+                failed.update({key: m.PURGE_LATER for key, _ in items})
+                break
+            rpc.send(replicas, self._clock.monotonic_s() + _TIMEOUT_S, m.PurgeStep, step, ballot, items)
+            for _ in replicas:
+                index, reply = yield NEXT_REPLY
+                for at, outcome in enumerate(self._outcomes(rpc, index, reply, len(items))):
+                    if outcome != m.PURGE_DONE:
+                        failed[items[at][0]] = max(outcome, failed.get(items[at][0], outcome))
+            # The ballots are only compared in the first step.
+            items = [(key, NO_BALLOT) for key, _ in items if key not in failed]
+            if not items:
+                break
+        return failed
+
+    def _plan(self, placement: Placement) -> list[tuple[int, tuple[int, ...]]]:
+        """Return each step with its recipients. This node removes last, so that it finds the keys after a crash."""
+        everywhere = [(m.PURGE_PROMISE, placement.owners), (m.PURGE_SETTLE, placement.owners)]
+        elsewhere = [(m.PURGE_REMOVE, placement.others)] if placement.others else []
+        return [*everywhere, *elsewhere, (m.PURGE_REMOVE, (self._view.local,))]
+
+    def _outcomes(self, rpc: Rpc, index: int, reply: object, count: int) -> bytes:
+        """Return the outcome of each of `count` keys in a replica's reply."""
+        if isinstance(reply, m.PurgeReply) and not reply.reason:
+            if len(reply.outcomes) == count:
+                self.refusals.pop(index, None)
+                return reply.outcomes
+            rpc.protocol_error = m.MessageError(f"PurgeReply has {len(reply.outcomes)} outcomes for {count} keys")
+        reason = "is not responding"
+        if isinstance(reply, m.PurgeReply) and reply.reason:
+            reason = reply.reason[:100]
+        elif isinstance(reply, m.Refused):
+            reason = f"refuses writes ({reply.text[:100]})"
+        self.refusals[index] = (reason, count, self._clock.monotonic_s())
+        return bytes([m.PURGE_LATER]) * count
