@@ -57,7 +57,7 @@ async def _settle_once(context: ClientContext, deadline_s: float, write: Unknown
             async with asyncio.timeout_at(deadline_s):
                 await write.settling.wait()
                 continue
-        raise _read_error(write, DeadlineExceeded("timed out"))
+        raise _read_error(context, write, DeadlineExceeded("timed out"))
     if write not in context.unknown_writes:
         return
     write.settling = ended = asyncio.Event()
@@ -66,7 +66,7 @@ async def _settle_once(context: ClientContext, deadline_s: float, write: Unknown
         context.unknown_writes.remove(write.operation)
     except KvError as error:
         cause = error.__cause__ if isinstance(error.__cause__, KvError) and error.outcome == "unknown" else error
-        raise _read_error(write, cause) from cause
+        raise _read_error(context, write, cause) from cause
     finally:
         write.settling = None
         ended.set()
@@ -109,7 +109,7 @@ async def _is_decided(context: ClientContext, change: Mutation, operation: Opera
     return True
 
 
-def _read_error(write: UnknownWrite, cause: KvError) -> KvError:
+def _read_error(context: ClientContext, write: UnknownWrite, cause: KvError) -> KvError:
     key = write.names[0].partition(b"\0")[2].decode()
     kind = type(cause) if isinstance(cause, QuorumUnreachable | Overloaded | NotConnected) else DeadlineExceeded
     error = kind(
@@ -117,4 +117,4 @@ def _read_error(write: UnknownWrite, cause: KvError) -> KvError:
         f" ({cause_of_doubt(cause)}): read again later"
     )
     error.retryable = cause.retryable or not isinstance(cause, NotConnected)
-    return error
+    return context.pool.stalls.explain(error) if kind is DeadlineExceeded else error
