@@ -46,6 +46,9 @@ def pending(kv: kvclient.Kv) -> list[Any]:
 
 async def cancel_once(simulation: Simulation, kv: kvclient.Kv, name: str, fault: str, seen: Counter[str]) -> None:
     """Start the call under `fault`, and cancel it at a random point, sometimes twice."""
+    if fault == "hedge":
+        # A call would first settle a commit that an earlier round has cancelled (R281), and that is not hedged (R104).
+        await kv.get_many(both(0), raise_errors=True)
     if fault != "healthy":
         simulation.faults.hold_answers(*simulation.nodes)
     task = asyncio.create_task(CALLS[name](kv))
