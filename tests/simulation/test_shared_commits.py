@@ -15,6 +15,7 @@ import kvnode
 from kvclient.ops.transactions import batch
 from kvclient.testing import Simulator
 from kvnode.config import local
+from kvnode.core.acl import make_user
 from scripts.harness.simulator.mutants import shared_commits as mutants
 
 CONFIG = replace(local(3), partitions=8)
@@ -217,6 +218,35 @@ async def test_a_read_settles_the_commit_of_a_cancelled_call_and_the_others_take
     assert last == (99 if read is None else 98)
 
 
+@pytest.mark.parametrize("calls", [1, 2])
+def test_a_read_settles_a_cancelled_call_whose_user_may_only_read_the_primary_key(calls):
+    # The price is only checked, so it is the primary key, and the user may not cancel the commit with a write of it.
+    # The commit waits at a paused coordinator while its first call is cancelled, and while the receipt is read.
+    @simulated
+    async def run(sim, kv):
+        async def buy(tx, receipt):
+            await tx.store("prices").get("tea")
+            await debit(tx, receipt)
+            if receipt == receipts[-1]:
+                sim.faults.pause(coordinator)
+                asyncio.get_running_loop().call_later(0.002, tasks[0].cancel)
+                asyncio.get_running_loop().call_later(2, sim.faults.heal)
+
+        coordinator = (await kv.store("prices").explain("tea"))["preference"][0]
+        user = make_user("shop", [("read", "prices", ""), ("write", "default", "")])
+        for link in (link for host in sim._world.hosts for link in host.node.listener.clients):
+            link.user = user
+        receipts = "ab"[:calls]
+        tasks = [asyncio.ensure_future(kv.atomically(partial(buy, receipt=each))) for each in receipts]
+        await asyncio.wait(tasks[:1])
+        read = await values(kv, "a")
+        await asyncio.sleep(3)
+        await asyncio.gather(*tasks[1:])
+        assert await values(kv, "a", "credit") == [*read, 100 - calls + (read == [None])]
+
+    run()
+
+
 @simulated
 async def test_a_call_ends_at_its_own_deadline_while_the_others_await_a_slow_commit(sim, kv):
     async def hasty():
@@ -328,6 +358,16 @@ async def test_a_batch_stays_within_the_size_of_one_transaction(sim, kv):
     assert (await values(kv, "credit"), await commits(kv, *"abcde")) == ([95], 3)
 
 
+@simulated
+async def test_a_call_that_is_too_large_is_refused_even_if_the_next_call_replaces_its_value(sim, kv):
+    async def store(tx, size):
+        await debit(tx)
+        tx.put("file", bytes(size))
+
+    large, small = await together(kv, *(partial(store, size=n) for n in (CONFIG.limits.value_bytes_max // 2 + 1, 1)))
+    assert (type(large), small, await values(kv, "credit")) == (kvclient.InvalidRequest, None, [99])
+
+
 @pytest.mark.patches
 def test_a_batch_stays_within_its_number_of_keys(monkeypatch):
     @simulated
@@ -352,6 +392,38 @@ async def test_a_slow_function_does_not_delay_the_calls_before_it_and_need_not_r
     runs, began_s = [], sim.now
     assert await together(kv, *map(timed, (pay("a"), slow, pay("c")))) == [(99, 0), (98, 1), (97, 1)]
     assert runs == [98]
+
+
+@simulated
+async def test_a_function_that_hangs_loses_its_turn_at_its_deadline(sim, kv):
+    async def hang(tx):
+        await debit(tx, "a")
+        await asyncio.sleep(60)
+
+    hung, last = await together(kv, kv.atomically(hang, timeout=1), pay("b"))
+    assert (type(hung), last, await values(kv, "credit", "a")) == (kvclient.DeadlineExceeded, 99, [99, None])
+
+
+def test_a_key_that_only_earlier_calls_have_read_does_not_hold_up_a_batch_while_its_replicas_are_silent():
+    async def scenario(sim):
+        def replicas(key):
+            return {link.name for link in kv._context.router.replicas(b"default\0" + key.encode())}
+
+        async def priced(tx):
+            await debit(tx)
+            await tx.get(price)
+
+        async with kvclient.connect() as kv:
+            await kv.put("credit", 105)
+            others = set(sim.nodes) - replicas("credit")
+            price = next(key for key in map(str, range(100)) if others <= replicas(key))
+            await together(kv, debit, debit)
+            await together(kv, priced, priced, priced)
+            for node in sorted(others):
+                sim.faults.pause(node)
+            assert await together(kv, debit, debit) == [99, 98]
+
+    Simulator(replace(local(5), partitions=16))(scenario, seeds=1)
 
 
 @simulated

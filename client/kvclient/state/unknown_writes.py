@@ -31,7 +31,9 @@ class UnknownWrite:
     yields: bool = False
     """Whether the write must be cancelled once the client has written one of its keys again, so as not to undo that."""
     settling: asyncio.Event | None = None
-    """While one read is settling the write, the event for which the others wait."""
+    """While one read is settling the write, or a shared commit is still sending it, the event for which reads wait."""
+    awaits_change: bool = False
+    """Whether the write was listed before its request had ended, which will then supply `change` (R288)."""
 
 
 class UnknownWrites:
@@ -48,17 +50,23 @@ class UnknownWrites:
         return self._writes.get(write.operation) is write
 
     def add(self, write: UnknownWrite) -> None:
-        """Remember a write, unless its operation id is already here."""
+        """Remember a write, unless its operation id is already here. An entry that `awaits_change` takes this one's."""
         with self._lock:
-            if write.operation in self._writes:
+            listed = self._writes.get(write.operation)
+            if listed is None:
+                listed = self._writes[write.operation] = write
+                for name in write.names:
+                    self.by_name.setdefault(name, {})[write.operation] = write
+                self._name_bytes += sum(map(len, write.names))
+            elif listed.awaits_change and listed is not write:
+                listed.awaits_change = False
+                listed.change = write.change
+                listed.size_bytes = write.size_bytes
+            else:
                 return
-            self._writes[write.operation] = write
-            for name in write.names:
-                self.by_name.setdefault(name, {})[write.operation] = write
-            self._name_bytes += sum(map(len, write.names))
-            self._value_bytes += write.size_bytes
+            self._value_bytes += listed.size_bytes
             if self._value_bytes > BYTES_MAX:
-                self._drop_change(write)
+                self._drop_change(listed)
             while len(self._writes) > WRITES_MAX or self._name_bytes > BYTES_MAX:
                 self.remove(next(iter(self._writes)))
 
@@ -103,5 +111,6 @@ class UnknownWrites:
 
     def _drop_change(self, write: UnknownWrite) -> None:
         self._value_bytes -= write.size_bytes
+        write.awaits_change = False
         write.change = None
         write.size_bytes = 0

@@ -89,7 +89,8 @@ class Batch:
             return Fit.YES
         is_full = (
             len(self._keys) + sum(name not in self._keys for name in used) > KEYS_MAX
-            or self._bytes + self._growth(run) > self._table.value_bytes_max // 2
+            # If the first member is too large, a smaller value in its place would hide that from the commit.
+            or self._bytes + max(0, self._growth(run)) > self._table.value_bytes_max // 2
         )
         needs_other_quorum = run.has_writes and _w(run) != self._w
         needs_outcome = any(self._needs_outcome(name, touched) for name, touched in used.items() if name in self._keys)

@@ -52,6 +52,8 @@ OPEN_S_MIN: Final = 0.008
 OPEN_S_MAX: Final = 0.1
 """The limits of the time for which a batch takes members."""
 COMPANIONS_MAX: Final = 64
+COMPANIONS_WAIT_S_MIN: Final = 0.25
+"""A batch waits this long for the other keys that it reads in advance, or as long as the last commit took."""
 BACKLOG_COMMITS: Final = 3
 """If a call still waits after this many commits, they were as large as they could be, and so show the key's rate."""
 
@@ -301,8 +303,11 @@ class CommitQueue:
     async def _read_shared_keys(self) -> dict[bytes, bytes]:
         """Read the busy key and its companions. A call that needs a key whose read fails gets the error by its own."""
         deadline_s = max(seat.deadline_s for seat in self._seats)
+        # No waiting call may need a companion, so one whose replicas are silent must not use up the calls' time.
+        companions_s = min(deadline_s, self._loop.time() + max(self.key.commit_s, COMPANIONS_WAIT_S_MIN))
+        deadlines_s = dict.fromkeys(self.key.companions, companions_s) | {self.key.name: deadline_s}
         names = [self.key.name, *self.key.companions]
-        replies = await each(names, lambda name: read.strong_body(self._context, name, deadline_s, value=True))
+        replies = await each(names, lambda name: read.strong_body(self._context, name, deadlines_s[name], value=True))
         bodies = {name: body for name, body in replies.items() if not isinstance(body, KvError)}
         self.key.companions = [name for name in self.key.companions if name in bodies]
         return bodies
@@ -381,18 +386,29 @@ class CommitQueue:
         """Send the batch, and return its items. Raises _Withdrawn, or the errors of a transaction."""
         context = self._context
         parts = transact.primary_first(self.batch.parts())
+        ended = asyncio.Event()
 
         def on_sending(operation: OperationId) -> None:
             if any(seat.writes and seat.state is not State.MEMBER for seat in self._members):
                 raise _Withdrawn("a call has left its batch")
-            self._in_flight = UnknownWrite(operation, [part.name for part in parts])
+            # A read that must settle this commit waits for its end. The user may lack the right to cancel it, and a
+            # repeat could apply it while its first attempt reports "not applied".
+            names = [part.name for part in parts]
+            self._in_flight = UnknownWrite(operation, names, yields=True, settling=ended, awaits_change=True)
 
+        is_decided = False
         try:
             made = await transact.run(context, context.seen, parts, timeout_s, since_s=since_s, named=on_sending)
-            if self._in_flight is not None:
-                context.unknown_writes.remove(self._in_flight.operation)
+            is_decided = True
+        except KvError as error:
+            is_decided = error.outcome == "not applied"
+            raise
         finally:
-            self._in_flight = None
+            if (sent := self._in_flight) is not None:
+                sent.settling = self._in_flight = None
+                if is_decided:
+                    context.unknown_writes.remove(sent.operation)
+            ended.set()
         return made
 
     def _note_early_end(self, seat: Seat) -> None:
@@ -444,6 +460,8 @@ class CommitQueue:
     def _expire(self, seat: Seat) -> None:
         if seat.state is State.WAITING:
             seat.become(State.REFUSED)
+        elif seat.state is State.HAS_TURN:  # its function can no longer commit, and may never end
+            self.step_aside(seat)
         elif seat.state is State.MEMBER:  # the commit's own error says more, and may be about to arrive
             seat.timer = self._loop.call_later(LATE_S, self._abandon, seat)
 
