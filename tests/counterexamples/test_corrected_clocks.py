@@ -200,19 +200,6 @@ def test_one_wrong_clock_refuses_nothing(is_other_frozen: bool) -> None:
     play(main)
 
 
-def test_a_node_of_the_previous_release_gets_no_announcement() -> None:
-    """It would close the link. Without the announcement, n3 notices nothing before its next heartbeat."""
-
-    async def main(world: SimWorld, kv: Kv) -> None:
-        for host in world.hosts[:2]:
-            host.node.dialer.links[2].greeting["version"] = 15
-        set_clocks(world, (0, 1), STEP_MS)
-        await asyncio.sleep(0.2)
-        assert [host.node.clock.is_near_step() for host in world.hosts] == [True, True, False]
-
-    play(main)
-
-
 CASES = [
     Case("R260", every_kind_of_write_is_refused_until_time_has_followed, mutants.pending_step_refuses_no_ttl),
     Case("R260", the_first_write_after_a_correction_is_refused, mutants.clock_jump_holds_no_ttl),

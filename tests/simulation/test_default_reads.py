@@ -10,7 +10,7 @@ import pytest
 import kvclient
 from kvclient.testing import Simulator
 from kvnode.config import local
-from kvnode.tools.cli.explain import format_explanation
+from kvnode.tools.cli.explain import build_parts
 
 READS = {
     "get": lambda kv: kv.get("k"),
@@ -73,7 +73,7 @@ def test_a_cached_eventual_read_does_not_share_the_failure_of_a_default_read():
 
 def test_explain_also_describes_the_eventual_read_that_a_caller_may_choose():
     async def scenario(sim, kv):
-        assert "get --consistency eventual asks n1, and returns 1" in format_explanation(await kv.explain("k"))
+        assert "get --consistency eventual asks n1, and returns 1" in build_parts(await kv.explain("k")).notes
 
     simulate(scenario)
 

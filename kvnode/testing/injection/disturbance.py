@@ -36,15 +36,16 @@ _REFUSALS: Final[dict[type[KvError], str]] = {
     QuorumUnreachable: "too few replicas are reachable",
 }
 
+UNKNOWN_REASON = f"the write may or may not be applied ({CAUSE})"
+
 T = TypeVar("T")
 
 
 def unknown(operation_id: str | OperationId | None, *, retryable: bool = True) -> OutcomeUnknown:
     """Return the error for a lost request or reply."""
-    reason = f"the write may or may not be applied ({CAUSE})"
     remedy = RETRY_WITH_ID if operation_id else "read the key strongly with this client to check"
-    error = OutcomeUnknown(f"{reason}: {remedy}", str(operation_id or ""), retryable=retryable)
-    error.reason = reason if operation_id else ""
+    error = OutcomeUnknown(f"{UNKNOWN_REASON}: {remedy}", str(operation_id or ""), retryable=retryable)
+    error.reason = UNKNOWN_REASON if operation_id else ""
     error.__cause__ = DeadlineExceeded(f"no node replied in time; {CAUSE}")
     return error
 

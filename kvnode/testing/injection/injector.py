@@ -39,7 +39,7 @@ from kvnode.testing.history.recording.calls import Arguments, CallObserver, Obse
 from kvnode.testing.history.recording.log import Log
 from kvnode.testing.history.recording.recorder import Recorder
 from kvnode.testing.history.recording.records import Origin
-from kvnode.testing.injection.disturbance import Disturbance, unknown
+from kvnode.testing.injection.disturbance import UNKNOWN_REASON, Disturbance, unknown
 from kvnode.util import current_request
 
 copy_context = callers.context_with_origin
@@ -424,6 +424,7 @@ class _Transaction:
     async def commit(self, bodies: Mapping[KeySteps, bytes | None], step: Step[Any]) -> Any:
         run = partial(self._inner.commit, bodies, step)
         error = unknown(None, retryable=False)
+        error.reason = UNKNOWN_REASON
         writes = any(part.last_write is not None for part in bodies)
         if not writes or (fault := self._draw("atomically", _WRITE)) is None:
             return await run()

@@ -27,7 +27,7 @@ _SELECTING = {
     "import": ("--match", "--strip-prefix"),
     "export": ("--store",),
     "delete": ("--store", "--prefix", "--match"),
-    "restore": ("--store", "--prefix", "--only", "--since", "--until"),
+    "restore": ("--match", "--prefix", "--only", "--since", "--until"),
     "up": ("--restore",),
     "node": ("--restore",),
 }

@@ -41,6 +41,7 @@ def test_every_client_error_maps_to_a_kind(cause: kvclient.KvError, kind: Kind, 
 def test_the_causes_cover_every_client_error_class() -> None:
     tried = {type(cause) for cause, _, _ in CAUSES}
     raised = {each for each in kvclient.KvError.__subclasses__() if ".integrations." not in each.__module__}
+    raised = {each for each in raised if not each.__name__.startswith("_")}  # these never leave the client
     of_items = {kvclient.ResultUnavailable, kvclient.SeveralSiblings}
     assert raised - of_items - {kvclient.ConfigError, kvclient.LockLost, kvclient.LockNotAcquired} <= tried
 

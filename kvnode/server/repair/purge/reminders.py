@@ -147,10 +147,10 @@ class Reminders:
                 self._pruned = self._cleaned = ""
         elif self._pruned is not None:
             self._pruned = self._index.prune(self._pruned) or None
-        elif self._cleaned is not None:
+        elif (cleaned := self._cleaned) is not None:
             grace_ms = max([self._view.settle_after_ms_in(store) for store in self._view.stores.values()])
             old_ms = self._clock.wall_ms() - self.lag_ms - grace_ms
-            self._cleaned = self._late_commits.clean_up(self._cleaned, old_ms) or None
+            self._cleaned = self._late_commits.clean_up(cleaned, old_ms) or None
         elif self._needs_rebuild:
             mark("due-index-rebuilt")
             self._needs_rebuild = False

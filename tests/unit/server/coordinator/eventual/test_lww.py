@@ -339,7 +339,7 @@ def test_a_read_of_an_expired_value_returns_its_version_without_content() -> Non
     """R63: the key is absent for the reader, but the reader has still seen its version."""
     world, a, _, _ = trio()
     call = world.write("k", b"secret", a, ttl_ms=100)
-    world.run(1.0)
+    world.run(0.2)  # the purge has not replaced it yet
     seen = world.get("k", a, strong=False)
     world.run()
     assert seen.value is None
