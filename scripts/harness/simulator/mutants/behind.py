@@ -8,6 +8,7 @@ from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.repair.anti_entropy.initiator import AntiEntropy
 from kvnode.server.repair.catch_up import CatchUp
 from kvnode.server.repair.proposal_resolver import Resolver
+from kvnode.server.repair.row_walker import RowWalker
 from kvnode.server.replica.disk_space import DiskSpace
 from scripts.harness.simulator.patching import Patcher
 
@@ -30,6 +31,8 @@ def new_replicas_do_not_compare(patch: Patcher) -> None:
 
 
 def joining_replica_forgets_proposals(patch: Patcher) -> None:
+    """The walk that rebuilds the purge's index after a ring change would find them again, so it is left out too."""
+    patch.setattr(RowWalker, "walk_again", lambda walker, due_s: walker.next_full_walk)
     patch.setattr(Resolver, "_postpone", lambda resolver, key: None)
 
 
