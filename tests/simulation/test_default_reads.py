@@ -73,7 +73,7 @@ def test_a_cached_eventual_read_does_not_share_the_failure_of_a_default_read():
 
 def test_explain_also_describes_the_eventual_read_that_a_caller_may_choose():
     async def scenario(sim, kv):
-        assert "get --consistency eventual asks n1, and returns 1" in build_parts(await kv.explain("k")).notes
+        assert "get --consistency eventual asks n1, and returns 1" in build_parts(await kv.explain("k")).details
 
     simulate(scenario)
 

@@ -51,16 +51,17 @@ def build_parts(stats: Stats, versions: ReplicaVersions | None = None) -> Parts:
     first, *others = (replica["node"] for replica in stats["replicas"])
     is_strong = stats["default_read"] is None
     read = f"get (strong): {_strong(stats, names)}" if is_strong else _eventual(stats, "default_read", versions)
-    chosen = [_eventual(stats, "eventual_read", versions)] if "eventual_read" in stats else []
     details = list(_operations(stats, versions))
     if any(replica.get("accepted") or replica.get("committed") for replica in stats["replicas"]):
         details += [*_paxos(stats, names), *names.legend()]
         details += [] if is_strong else [f"get --consistency strong: {_strong(stats, names)}"]
+    if "eventual_read" in stats:
+        details.append(_eventual(stats, "eventual_read", versions))
     return Parts(
         f"key {sanitize_line(as_json(stats['key']))} of store {stats['store']!r} is in partition {stats['partition']}:"
         f" {', '.join([f'{first} (primary)', *others])}",
         [_row(replica, versions) for replica in stats["replicas"]],
-        [_agreement(stats, versions), *_transactions(stats), read, *chosen],
+        [_agreement(stats, versions), *_transactions(stats), read],
         details,
     )
 
