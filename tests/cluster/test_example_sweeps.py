@@ -48,7 +48,8 @@ asyncio.run(main())
 @pytest.mark.parametrize(
     ("example", "program"), [("metered_service.py", METERED), ("outbox.py", OUTBOX)], ids=["metered", "outbox"]
 )
-def test_an_example_passes_a_sweep(example, program, tmp_path):
+def test_an_example_passes_a_sweep(example, program, tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONSAFEPATH", raising=False)  # the program imports the example from its own directory
     shutil.copy(ROOT / "docs/examples" / example, tmp_path)
     (tmp_path / "program.py").write_text(program)
     options = "--sweep", "--faults=lost reply,crash", "--json", "--nodes=1"

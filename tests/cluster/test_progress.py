@@ -79,7 +79,8 @@ def test_the_commands_for_a_cluster_count_their_work(steps: Steps, monkeypatch: 
         kv.put("old/1", 2)
         compared = ("comparing", 11)  # the restore has added the counter of the fencing tokens
         assert steps("restore saved --store default --dry-run --jsonl") == [verified, indexed, compared]
-        assert steps("restore saved --store default --only out") == [verified, indexed, ("reading the preview", 1)]
+        read, checked = ("reading the preview", 1), ("checking the preview", 1)
+        assert steps("restore saved --store default --only out") == [read, verified, indexed, checked]
         searched = ("looking for newer keys", 10)
         assert steps("restore saved --store default --prefix old/") == [verified, indexed, searched]
 
