@@ -37,6 +37,13 @@ class BadField(ValueError):
     """A request field is out of range. The message names the field, its value and the limit."""
 
 
+class SkewedRequest(Exception):
+    """A request's issue time is far ahead of this node's clock.
+
+    Either this node's clock or the client's time source is wrong.
+    """
+
+
 class Edits:
     """Parses clients' write requests into `Edit` steps, and checks them against this node's limits."""
 
@@ -131,6 +138,16 @@ class Edits:
             raise BadField(f"unknown content tag {content_tag(content)}; expected 0 (bytes) or 1 (JSON)")
         if not 0 <= ttl_ms <= TTL_MS_MAX:
             raise BadField(f"ttl must be 0 (never expires) to {TTL_MS_MAX} ms, got {ttl_ms} ms")
+
+
+def check_operation_id(series: bytes, sequence: int, attempt: int, first_incomplete: int) -> None:
+    """Raise BadField unless the fields of a `Mutate` form an operation id."""
+    is_id = len(series) == 8 and sequence > 0 and sequence.bit_length() < 64
+    if not is_id or not 0 <= first_incomplete <= sequence or attempt < 1:
+        raise BadField(
+            "malformed operation id: expected an 8-byte series, a positive sequence and attempt,"
+            " and a first incomplete sequence that is not above the sequence"
+        )
 
 
 def is_token_counter(name: bytes) -> bool:

@@ -70,7 +70,7 @@ class Eventual:
         self._replication = replication
         self.unsynced = unsynced
         self._hlc = hlc
-        self.conversion = conversion
+        self._conversion = conversion
         self._turns = Turns(rpcs, registers, strong)
         self._bases = Bases(registers, strong, conversion, self._turns, recovery, runtime, limits, self._can_reach)
         self.queries = VersionQueries(rpcs, registers, self._on_versions)
@@ -104,7 +104,7 @@ class Eventual:
             return None
         register = self._registers.get(write.key)
         # A strong write that has not seen this one would hide it, although both are acknowledged (R224).
-        if self.conversion.refuses(write, register.latest, write.version):
+        if self._conversion.refuses(write, register.latest, write.version):
             return None
 
         if write.state is State.CHECK_BASE:

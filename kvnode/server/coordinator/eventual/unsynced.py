@@ -4,7 +4,7 @@ A replica exposes only durable state (R6), so until its disk catches up it would
 previous value. The read is therefore forwarded to a replica that acknowledged the write. The read instead waits for the
 local disk, until its deadline, if no such replica replies or if another node has already forwarded it.
 
-If the local disk hangs for long enough, its backlog fills up and the local replica rejects writes. `Admission` then
+If the local disk hangs for long enough, its backlog fills up and the local replica rejects writes. `Forwarder` then
 forwards CRDT operations, because they need a replica that accepts them (R88). Each rejected write returns to this
 replica as a hint, some time after the disk has caught up. Until the hint arrives, reads of the key are still forwarded,
 but they do not wait if no other replica replies.

@@ -11,7 +11,7 @@ from kvclient.ops.requests.strong_write import ConvertedAttempts, StrongAttempts
 from kvnode.core import eventual_write
 from kvnode.server.coordinator.eventual import conversion, lww
 from kvnode.server.coordinator.eventual.conversion import Conversion
-from kvnode.server.coordinator.strong import rounds
+from kvnode.server.coordinator.strong import rounds, visibility
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -37,7 +37,7 @@ def converted_writes_contest_their_key_forever(patch: Patcher) -> None:
 
 
 def converted_write_is_acknowledged_before_it_is_shown(patch: Patcher) -> None:
-    patch.setattr(conversion, "must_include_strong_writes", lambda *arguments: True)
+    patch.setattr(visibility, "must_include_strong_writes", lambda *arguments: True)
 
 
 def write_in_doubt_is_converted(patch: Patcher) -> None:

@@ -9,7 +9,7 @@ from kvclient import consistency
 from kvclient.options import Options, StoreSettings
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Rpc
-from kvnode.server.coordinator import admission
+from kvnode.server.coordinator import key_requests
 from kvnode.server.coordinator.eventual import conversion
 from kvnode.server.coordinator.strong.rounds import Strong
 from scripts.harness.simulator.patching import Patcher
@@ -26,7 +26,7 @@ def node_does_not_convert_a_majority_write(patch: Patcher) -> None:
 
 
 def majority_write_is_acknowledged_before_it_is_shown(patch: Patcher) -> None:
-    patch.setattr(admission, "_must_await_commits", lambda *arguments: False)
+    patch.setattr(key_requests, "must_await_commits", lambda *arguments: False)
 
 
 def shown_commit_is_not_synced(patch: Patcher) -> None:

@@ -13,7 +13,7 @@ from kvclient.wire.values import TTL_MS_MAX
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.acl import make_user
 from kvnode.server import messages as m
-from kvnode.server.coordinator.admission import _PATHS
+from kvnode.server.coordinator.key_requests import PATHS
 from scripts.harness.simulator.mutants.overload import values_in_flight_have_no_limit
 
 NAME = name_of("k")
@@ -506,4 +506,4 @@ def test_overload_rejections_are_flushed_before_other_work() -> None:
 @pytest.mark.parametrize("kind", m.CLIENT_REQUESTS)
 def test_every_request_has_exactly_one_handler(kind: type[m.Message]) -> None:
     keyless = World(3).hosts[0].node.admission._keyless
-    assert [*_PATHS, *keyless, m.CancelWatch].count(kind) == 1
+    assert [*PATHS, *keyless, m.CancelWatch].count(kind) == 1

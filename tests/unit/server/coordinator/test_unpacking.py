@@ -8,15 +8,15 @@ import pytest
 from kvnode.server import messages as m
 
 ROOT = Path(__file__).parents[4]
-ADMISSION, CALL = "kvnode/server/coordinator/admission.py", "client/kvclient/ops/requests/call.py"
+KEY_REQUESTS, CALL = "kvnode/server/coordinator/key_requests.py", "client/kvclient/ops/requests/call.py"
 
 
 @pytest.mark.parametrize(
     ("source", "expression", "message"),
     [
-        (ADMISSION, "cast(_GetFields,", m.Get),
-        (ADMISSION, "cast(_MutateFields,", m.Mutate),
-        (ADMISSION, "cast(_WriteFields,", m.Write),
+        (KEY_REQUESTS, "cast(_GetFields,", m.Get),
+        (KEY_REQUESTS, "cast(_MutateFields,", m.Mutate),
+        (KEY_REQUESTS, "cast(_WriteFields,", m.Write),
         (CALL, "_fields(", m.Write),
         ("kvnode/server/replica/acceptor.py", "_fields(", m.Accept),
     ],
