@@ -97,8 +97,8 @@ def dial(attacked: RealCluster) -> Iterator[Dial]:
 def test_client_cannot_impersonate_a_node_by_replaying_its_welcome(dial: Dial) -> None:
     """S1"""
     result = dial(1).greeting.fields
-    assert not any(result.get(name) for name in ("incarnation", "process", "found", "age"))
-    assert dial(**{name: result[name] for name in FROM_NODE}, role="node").greeting.code == codes.DENIED
+    assert not result.keys() & {"incarnation", "process", "found", "age", "placing", "types", "bound"}
+    assert dial(**{name: result.get(name, 0) for name in FROM_NODE}, role="node").greeting.code == codes.DENIED
 
 
 @pytest.mark.parametrize("command", [("node", "n1"), ("gateway",), ("up",)], ids=" ".join)

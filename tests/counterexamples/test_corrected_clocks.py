@@ -15,7 +15,6 @@ from support.fixed_schedules import Case, both_ways, claim
 
 import kvclient
 from kvclient import ClockSkew, Kv
-from kvclient.store import leases
 from kvnode.server import messages as m
 from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.simulator.mutants import recovery as mutants
@@ -164,18 +163,6 @@ async def outlive_a_mistaken_jump(world: SimWorld, kv: Kv) -> None:
 
 def a_mistaken_jump_loses_no_kept_key() -> None:
     play(outlive_a_mistaken_jump)
-
-
-@pytest.mark.patches
-def test_a_mistaken_jump_loses_no_kept_key_of_the_previous_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: SimWorld, kv: Kv) -> None:
-        for host in world.hosts:
-            for link in host.node.listener.clients:
-                link.greeting["version"] = 15
-        await outlive_a_mistaken_jump(world, kv)
-
-    monkeypatch.setattr(leases, "KEEP_ALIVE", "")
-    play(main)
 
 
 def test_a_put_that_repeats_a_value_is_no_heartbeat() -> None:

@@ -59,7 +59,7 @@ def test_a_saved_script_catches_its_mutant(name, mutant) -> None:
 @pytest.mark.slow
 @pytest.mark.patches
 def test_a_node_makes_the_default_put_of_a_client_without_the_flag_strong() -> None:
-    """R256: the mutant makes the client behave as one of release 0.12."""
+    """R256: the mutant makes the client behave as one that has not learned of a change of `w`."""
     with closing(Runner("default_write_is_sent_as_eventual")) as runner:
         outcome = runner.run(parse(SCRIPTS["default_put_is_strong"]))
     assert (outcome.failure, outcome.results) == ("", {0: "ok"})

@@ -20,7 +20,6 @@ from support.continuous_files import history
 from support.fixed_schedules import Broken, Case, both_ways, claim
 
 import kvclient
-from kvclient.internal import Partitions
 from kvnode.config import Config, StoreConfig
 from kvnode.core.model.dedup import decode_txn_state
 from kvnode.core.model.record import KeyState
@@ -318,15 +317,6 @@ async def test_a_node_drops_changes_that_exceed_its_limit(world: SimWorld, kv: k
     assert [host.engine.groups.on_write for host in world.hosts] == [None] * 3
     await points.operate(kv)
     await points.operate(kv)
-
-
-@scenario(whole=3)
-async def test_a_node_of_release_0_12_gets_no_mark(world: SimWorld, kv: kvclient.Kv, points: PointCheck) -> None:
-    await asyncio.sleep(1)
-    Partitions(kv).connections["n1"].welcomed.result()["version"] = 15
-    for _ in range(3):
-        await points.operate(kv)
-    assert [bool(host.engine.groups.on_write) for host in world.hosts] == [False, True, True]
 
 
 @scenario(whole=1, compared=2)

@@ -189,16 +189,6 @@ async def test_the_report_names_a_node_that_is_down_and_the_minutes_before_a_res
 
 
 @inside(serving)
-async def test_a_node_of_the_previous_release_is_named_and_not_asked(world: SimWorld) -> None:
-    async with kvclient.connect(world.addresses) as kv:
-        await kv.status()
-        kv._pool.links["n2"].welcomed.result()["version"] = client_messages.LIST_CLIENTS_VERSION - 1
-        found = await top.fetch(kv)
-    assert [gap["node"] for gap in found["missing"] if "release 0.12" in gap["reason"]] == ["n2"]
-    assert found["clients"][0]["nodes"] == ["n1", "n3"]
-
-
-@inside(serving)
 async def test_a_simulated_client_sends_nothing_that_differs_between_runs(world: SimWorld) -> None:
     await world.run_client("shop", partial(repeat, lambda kv, number: kv.get("k"), 1, 0))
     (row,) = (await report(world))["clients"]

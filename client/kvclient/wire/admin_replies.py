@@ -30,11 +30,11 @@ class CompactionReply(CompactionStatus):
     bytes: int
     live_bytes: int | None
     """None until the node has counted its keys."""
-    leftover: NotRequired[str]
-    """Why the latest `COMPACT_ALL` may have left deleted values, or "". Release 0.12 always leaves some."""
-    leftover_in_rows: NotRequired[str]
+    leftover: str
+    """Why the latest `COMPACT_ALL` may have left deleted values, or ""."""
+    leftover_in_rows: str
     """Why the latest requested compaction of either kind may have left some in the live rows, or ""."""
-    engine: NotRequired[str]
+    engine: str
 
 
 class UsageReply(TypedDict):

@@ -32,7 +32,7 @@ Unsigned = Annotated[int, Meta(ge=0)]
 class Greeting(TypedDict, total=False):
     """The fields that `Hello` and `Welcome` share. Most describe a node, so a client's `Hello` lacks them.
 
-    A client's `Welcome` has 0 for the fields that only other nodes may see (R1, R89).
+    A client's `Welcome` omits the fields that only other nodes may see (R1, R89). A node of 0.13 sends 0 for them.
     """
 
     protocol: int

@@ -25,7 +25,7 @@ from kvnode.server.net.listener import Listener
 from kvnode.server.runtime import Runtime
 
 IS_CLONE: Final = "is still running, so this data directory is a copy"
-"""The words by which a clone recognizes its rejection. Nodes of 0.12 send and match them, so they must stay."""
+"""The words by which a clone recognizes its rejection. Nodes of 0.13 send and match them, so they must stay."""
 
 
 class _Probe(NamedTuple):

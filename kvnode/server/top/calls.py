@@ -26,7 +26,7 @@ _BACKUP: Final = frozenset(
 
 
 def identify(link: SocketLink) -> Client:
-    """Return the client of a connection. A client of release 0.12 has no program and no process id."""
+    """Return the client of a connection. Its handshake need not name a program or a process id."""
     hello = cast(HelloFields, link.greeting)
     program = hello.get("program", "")[:PROGRAM_CHARACTERS_MAX]
     pid = hello.get("pid", 0)

@@ -117,7 +117,7 @@ def _legend(clients: Sequence[Report]) -> list[str]:
     if any(row["conflicts"] or row["kind"] == "first-write" for row in clients):
         lines.append("A first-write is a put with a condition, such as an ETag. A conflict is a failed condition.")
     if not all(row["program"] or row["is_group"] for row in clients):
-        lines.append("An unnamed client sends no name or process id, as in release 0.12.")
+        lines.append("An unnamed client has not sent the name of its program.")
     return lines
 
 

@@ -25,7 +25,6 @@ POLL_S = 0.25
 _FAILED_POLLS_MAX = 20
 """Number of consecutive failed polls after which a node is reported as failed."""
 HEADERS = ("node", "before", "after", "freed", "live")
-_OLD_NODE = "it runs release 0.12, which keeps them in its log; upgrade it, and run the command again"
 _OTHER_NODES = (
     "not every node may have been covered, because the cluster's nodes could not be listed or have changed meanwhile;"
     " run the command again"
@@ -142,8 +141,6 @@ async def _run_on_node(found: target.Target, at: int, begin: int, done: list[flo
     host, port = found.addresses[at]
     failures = 0
     try:
-        if begin == COMPACT_ROWS and "leftover" not in await probe.compact(host, port, found.cluster, 0):
-            return {"node": name, "leftover": _OLD_NODE}  # it would compact its files twice
         first = stats = await probe.compact(host, port, found.cluster, begin)
         while stats["running"]:
             done[at] = min(0.99, max(done[at], stats["done"]))
@@ -163,10 +160,10 @@ async def _run_on_node(found: target.Target, at: int, begin: int, done: list[flo
         return {"node": name, "error": stats["problem"] or "the node restarted meanwhile; run the command again"}
     return {
         "node": name,
-        "engine": stats.get("engine"),
+        "engine": stats["engine"],
         "bytes_before": first["bytes"],
         "bytes": stats["bytes"],
         "live_bytes": stats["live_bytes"],
         "freed_bytes": max(0, first["bytes"] - stats["bytes"]),
-        "leftover": stats.get("leftover" if begin == COMPACT_ALL else "leftover_in_rows", _OLD_NODE),
+        "leftover": stats["leftover"] if begin == COMPACT_ALL else stats["leftover_in_rows"],
     }

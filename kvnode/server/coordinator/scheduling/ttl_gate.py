@@ -15,11 +15,10 @@ from functools import partial
 from typing import Final
 
 from kvclient.wire import codes
-from kvclient.wire.values import STAMP_BYTES, body_content, body_expires_ms, stamp_unpack, version_timestamp_ms
-from kvclient.wire.write_flags import KEEP_ALIVE, KEEP_ALIVE_VERSION, is_converted
+from kvclient.wire.values import STAMP_BYTES, stamp_unpack, version_timestamp_ms
+from kvclient.wire.write_flags import KEEP_ALIVE
 from kvnode.config import Limits
 from kvnode.core.marks import mark
-from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.cluster_time import ClusterClock
 from kvnode.server.cluster.rpc import RpcTable
@@ -28,8 +27,6 @@ from kvnode.server.coordinator.budget.lock_records import is_lock_internal, is_l
 from kvnode.server.coordinator.request import Request, is_only_attempt
 from kvnode.server.coordinator.scheduling.window import AnyWrite, wait_ends_s
 from kvnode.server.coordinator.validation import steps_of
-from kvnode.server.net.connection import SocketLink
-from kvnode.server.replica.register_cache import Registers
 
 _EARLY_MS: Final = 1000
 """How much earlier than this node another may follow the step, because it has noticed the jump first."""
@@ -38,9 +35,8 @@ _EARLY_MS: Final = 1000
 class TtlGate:
     """Decides whether a write with a TTL may run while the clocks jump."""
 
-    def __init__(self, rpcs: RpcTable, registers: Registers, clock: ClusterClock, limits: Limits) -> None:
+    def __init__(self, rpcs: RpcTable, clock: ClusterClock, limits: Limits) -> None:
         self._rpcs = rpcs
-        self._registers = registers
         self._clock = clock
         self._limits = limits
 
@@ -50,7 +46,7 @@ class TtlGate:
         if not clock.is_near_step():
             return True
         ttl_ms = _longest_ttl_ms(write)
-        if not ttl_ms or self._keeps_alive(request, write):
+        if not ttl_ms or _keeps_alive(write):
             return True
         now_ms = clock.wall_ms()
         start_ms = _start_ms(write, now_ms)
@@ -73,19 +69,12 @@ class TtlGate:
             return True
         return False
 
-    def _keeps_alive(self, request: Request, write: AnyWrite) -> bool:
-        """Return whether `write` is a heartbeat of `keep_alive`."""
-        if not (isinstance(write, m.Mutate) and write.action == m.PUT and write.check == m.CHECK_NONE):
-            return False
-        if write.etag == KEEP_ALIVE:
-            return True
-        # A client of 0.12 has no flag, so each of its strong puts that repeats an expiring value counts as one.
-        link = request.link
-        is_unflagged = isinstance(link, SocketLink) and link.greeting.get("version", 0) < KEEP_ALIVE_VERSION
-        if not is_unflagged or is_converted(write.first_incomplete):
-            return False
-        body = visible_body(self._registers.known(self._rpcs.peers.view.of(write.name).prefix + write.name))
-        return bool(body) and body_expires_ms(body) > 0 and body_content(body) == write.content
+
+def _keeps_alive(write: AnyWrite) -> bool:
+    """Return whether `write` is a heartbeat of `keep_alive`."""
+    if not isinstance(write, m.Mutate):
+        return False
+    return write.action == m.PUT and write.check == m.CHECK_NONE and write.etag == KEEP_ALIVE
 
 
 def _longest_ttl_ms(write: AnyWrite) -> int:

@@ -142,7 +142,7 @@ class Summary(msgspec.Struct, omit_defaults=True):
     cluster: str = ""
     """The name of the cluster that the backup was taken from. Backups of releases before 0.7 have none."""
     majority: list[str] = msgspec.field(default_factory=list)
-    """Only in the file: the stores with `w = "majority"`, whose `settings` there omit `w` (R257)."""
+    """Only in a file of release 0.13: the stores with `w = "majority"`, whose `settings` there omit `w`."""
     node_ids: list[int] = msgspec.field(default_factory=list)
     """The ids by which `former_backup` recognizes the cluster. Salvaged backups and those before 0.14 have none."""
     only: list[str] = msgspec.field(default_factory=list)
@@ -235,7 +235,7 @@ class Writer:
             since, until, stores, checksum, salvaged, snapshot_at, settings or {}, cluster, node_ids=sorted(node_ids),
             only=sorted(only),
         )  # fmt: skip
-        line = msgspec.json.encode({jsonl.END: _as_stored(summary)}) + b"\n"
+        line = msgspec.json.encode({jsonl.END: summary}) + b"\n"
         if len(line) > SUMMARY_BYTES_MAX:
             raise ConfigError(f"{len(stores):,} stores are too many for a backup; use `kvnode export --all`")
         self._write(line)
@@ -384,10 +384,3 @@ def _parse_summary(line: bytes) -> Summary:
         raise ValueError("the summary line is missing or corrupt") from error
     settings = summary.settings | {name: summary.settings.get(name, {}) | {"w": MAJORITY} for name in summary.majority}
     return msgspec.structs.replace(summary, settings=settings, majority=[])
-
-
-def _as_stored(summary: Summary) -> Summary:
-    """Return `summary` with its `w = "majority"` in a field that release 0.12 skips, so that it can restore it."""
-    majority = [name for name, table in summary.settings.items() if table.get("w") == MAJORITY]
-    without_w = {name: {key: each for key, each in summary.settings[name].items() if key != "w"} for name in majority}
-    return msgspec.structs.replace(summary, settings=summary.settings | without_w, majority=majority)

@@ -138,7 +138,7 @@ class Increments:
         if unsure := sorted(name for name, count in taken.changes.items() if count == CHANGES_UNKNOWN):
             return (
                 f"{', '.join(unsure)} cannot list the changes, as after a restart, a lost connection or very many"
-                " writes, or with release 0.12"
+                " writes"
             )
         if taken.time_ms < base.time_ms:  # keys that had expired are live again
             return "the cluster's clock has gone back"

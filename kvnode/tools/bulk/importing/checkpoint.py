@@ -115,10 +115,7 @@ class Checkpoint:
         self._saved = self.done
         if self.path is None:
             return
-        source = asdict(self.source)
-        if not self.source.point_ms:  # release 0.12 could not resume a checkpoint with these fields
-            del source["at"], source["point_ms"]
-        fields = {"format": FORMAT, "source": source, "done": self.done, "bad": self.bad}
+        fields = {"format": FORMAT, "source": asdict(self.source), "done": self.done, "bad": self.bad}
         if self.has_expired_keys:
             fields["has_expired_keys"] = True
         data = json.dumps(fields).encode() + b"\n"

@@ -171,7 +171,7 @@ class RestoredState:
             summary, cluster=""
         )  # the digests that nodes have stored do not cover the name
         compared = [unnamed, pack_ring(self.epoch.ring), self.epoch.stores.tables]
-        # Release 0.12 always skips the full amount. A node with such rows must not vote beside one with other rows.
+        # Rows that release 0.12 has restored always skip the full amount, and must not vote beside capped ones.
         if any(tokens.is_capped(summary, name) for name in summary.stores):
             compared.append(TOKENS)
         self.digest = hashlib.sha256(msgspec.msgpack.encode(compared, order="sorted")).hexdigest()[:16]

@@ -16,7 +16,7 @@ from scripts.harness.simulator.patching import Patcher
 
 
 def default_write_is_sent_as_eventual(patch: Patcher) -> None:
-    """A client of release 0.12 does this, because it does not know the flag `w_is_majority`."""
+    """A client does this until it learns that its store's `w` has become "majority"."""
     patch.setattr(consistency, "_is_majority_write", lambda *arguments: False)
 
 

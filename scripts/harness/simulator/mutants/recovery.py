@@ -64,7 +64,7 @@ def pending_step_refuses_locks(patch: Patcher) -> None:
 
 
 def pending_step_refuses_heartbeats(patch: Patcher) -> None:
-    patch.setattr(ttl_gate.TtlGate, "_keeps_alive", lambda gate, request, write: False)
+    patch.setattr(ttl_gate, "_keeps_alive", lambda write: False)
 
 
 def cluster_time_follows_clock_jumps(patch: Patcher) -> None:

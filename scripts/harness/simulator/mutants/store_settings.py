@@ -37,7 +37,7 @@ def new_settings_ignore_old_nodes(patch: Patcher) -> None:
 
 
 def majority_does_not_wait_for_the_upgrade(patch: Patcher) -> None:
-    patch.setattr(store_record, "keeping_w_1", lambda wanted, current: wanted)
+    patch.setattr(store_record, "keeping_r_1", lambda wanted, current: wanted)
 
 
 def previous_command_lowers_a_majority(patch: Patcher) -> None:

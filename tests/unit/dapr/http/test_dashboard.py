@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any
@@ -51,11 +50,10 @@ def test_the_p99_covers_the_requests_between_two_polls() -> None:
         assert p99_ms(latency_delta(*idle_restarted_or_silent)) is None
 
 
-def test_a_nodes_p99_is_that_of_status_unless_it_may_be_old() -> None:
-    polled = Counter({(0.0, 0.1): 1})
-    assert node_p99_ms({"latency_ms": {"p99": 400.0}, "latency_period_s": 10}, polled) == 400
-    assert node_p99_ms({"latency_ms": {"p99": 0.0}, "latency_period_s": 10}, polled) is None
-    assert node_p99_ms({"latency_ms": {"p99": 400.0}}, polled) == 99
+def test_a_nodes_p99_is_that_of_status() -> None:
+    assert node_p99_ms({"latency_ms": {"p99": 400.0}}) == 400
+    assert node_p99_ms({"latency_ms": {"p99": 0.0}}) is None
+    assert node_p99_ms({"state": "unreachable"}) is None
 
 
 @pytest.mark.parametrize(

@@ -591,19 +591,19 @@ async def test_a_node_takes_the_types_of_its_file_if_an_upgraded_node_already_ha
 
 @pytest.mark.slow
 @inside(serving_dynamo)
-async def test_a_store_keeps_w_1_until_the_last_node_is_upgraded(world):
+async def test_a_store_keeps_r_1_until_the_last_node_is_upgraded(world):
     await asyncio.sleep(1)
     await world.stop(2)
     for host in world.hosts[:2]:
-        host.node.identities._engine.put_meta("version/n3", b"15", sync=True, callback=None)
+        host.node.identities._engine.put_meta("version/n3", b"16", sync=True, callback=None)
     async with client(world) as kv:
         outcome = await apply(kv, WITHOUT_W)
-        assert (outcome.refused, outcome.is_postponed, in_use(world, "default", "w")) == ("", True, [1, 1])
+        assert (outcome.refused, outcome.is_postponed, in_use(world, "default", "r")) == ("", True, [1, 1])
         world.start(2)
         await asyncio.sleep(3)
         await apply(kv, WITHOUT_W)
         await asyncio.sleep(1)
-        assert in_use(world, "default", "w") == ["majority"] * 3
+        assert in_use(world, "default", "r") == ["majority"] * 3
 
 
 @pytest.mark.slow
@@ -611,10 +611,10 @@ async def test_a_store_keeps_w_1_until_the_last_node_is_upgraded(world):
 async def test_a_command_of_the_previous_release_does_not_lower_a_majority(world):
     async with client(world) as kv:
         for link in world.hosts[0].node.listener.clients:
-            link.greeting["version"] = 15
-        assert not (await apply(kv, file(default={"w": 1, "ttl_s": 60}))).refused
+            link.greeting["version"] = 16
+        assert not (await apply(kv, file(default={"r": 1, "ttl_s": 60}))).refused
         await asyncio.sleep(1)
-    assert (in_use(world, "default", "w"), in_use(world, "default", "ttl")) == (["majority"] * 3, [60] * 3)
+    assert (in_use(world, "default", "r"), in_use(world, "default", "ttl")) == (["majority"] * 3, [60] * 3)
 
 
 @pytest.mark.slow
@@ -633,7 +633,7 @@ async def test_the_new_default_of_a_file_does_not_replace_a_number_that_was_appl
 @pytest.mark.parametrize(
     ("mutant", "test"),
     [
-        (mutants.majority_does_not_wait_for_the_upgrade, test_a_store_keeps_w_1_until_the_last_node_is_upgraded),
+        (mutants.majority_does_not_wait_for_the_upgrade, test_a_store_keeps_r_1_until_the_last_node_is_upgraded),
         (mutants.previous_command_lowers_a_majority, test_a_command_of_the_previous_release_does_not_lower_a_majority),
         (
             mutants.new_default_replaces_an_applied_number,

@@ -152,7 +152,7 @@ def test_a_key_cannot_forge_a_line_or_control_the_terminal() -> None:
 
 def test_the_screen_explains_groups_and_clients_without_a_name() -> None:
     text = screen(joined([entry(0, instance="", is_group=True), entry(0, program="", instance="9f2c41d07a6be513")]))
-    for words in ("shop@10.0.0.7 web.py[1 process]", "] sums", "unnamed[9f2c41]", "release 0.12", "are estimates"):
+    for words in ("shop@10.0.0.7 web.py[1 process]", "] sums", "unnamed[9f2c41]", "has not sent", "are estimates"):
         assert words in text
 
 

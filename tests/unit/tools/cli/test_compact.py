@@ -13,7 +13,7 @@ from kvclient.wire.client_messages import COMPACT_ALL
 from kvnode.tools.admin import probe
 from kvnode.tools.cli import compact as module
 
-CLEAN = {"leftover": "", "leftover_in_rows": ""}
+CLEAN = {"leftover": "", "leftover_in_rows": "", "engine": "rocksdb"}
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,6 @@ CLEAN = {"leftover": "", "leftover_in_rows": ""}
         (CLEAN, ["n2"], ["n1", "n1"], "the repair failed"),
         (CLEAN | {"leftover": "a backup runs"}, [], ["n1", "n1"], "may still hold deleted values: a backup runs"),
         (CLEAN | {"leftover_in_rows": "no majority"}, [], ["n1", "n1"], "may still hold deleted values: no majority"),
-        ({}, [], ["n1", "n1"], "it runs release 0.12"),
         (CLEAN, [], [None, "n1 n2"], "not every node may have been covered"),
         (CLEAN, [], ["n1", "n1 n2"], "not every node may have been covered"),
         (CLEAN, [], [None, None], "not every node may have been covered"),
