@@ -40,7 +40,7 @@ from kvnode.dapr.settings import SEPARATOR, ComponentSettings
 from kvnode.dapr.state import Entry, StateStore
 from kvnode.util import logs
 
-log = logging.getLogger("kvnode.dapr.component.service")
+log = logging.getLogger(__name__)
 
 STATE_STORE = "dapr.proto.components.v1.StateStore"
 TRANSACTIONS = "dapr.proto.components.v1.TransactionalStateStore"

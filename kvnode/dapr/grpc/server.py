@@ -26,7 +26,7 @@ from kvnode.dapr.protos import pool
 from kvnode.dapr.settings import Bounds
 from kvnode.util import current_request
 
-log = logging.getLogger("kvnode.dapr.grpc.server")
+log = logging.getLogger(__name__)
 
 TEXT_BYTES_MAX = 1024
 """Maximum bytes of a gRPC error's message. The error's list of failed items has the same limit.

@@ -47,7 +47,7 @@ _NO_SILENCE_LIMIT: Final = 0.0
 """A client may be idle for any time, unlike a node, which sends heartbeats."""
 _LOG_PERIOD_S: Final = 1.0
 
-_log = logging.getLogger("kvnode.net.listener")
+_log = logging.getLogger(__name__)
 
 
 class AddressError(Exception):

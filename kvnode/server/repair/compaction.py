@@ -45,7 +45,7 @@ _DEAD_BLOB_PART: Final = 0.1
 _AFTER_ALL_KEYS: Final = b"\xff" * 4
 _INTERNAL_ERROR: Final = "it has met an internal error; see its log"
 
-_log: Final = logging.getLogger("kvnode.repair.compaction")
+_log: Final = logging.getLogger(__name__)
 
 
 class Compaction:

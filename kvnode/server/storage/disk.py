@@ -41,7 +41,7 @@ _BUILD_REST_S = 0.004
 """The pause after each step of building the name index, which leaves most of the time for requests."""
 _BUILD_RETRY_S = 1.0
 
-_log = logging.getLogger("kvnode.storage")
+_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Scan = Generator[tuple[bytes, KeyState]]

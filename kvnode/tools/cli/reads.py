@@ -182,7 +182,7 @@ class _Notices(logging.Handler):
 @contextmanager
 def _showing_warnings() -> Iterator[None]:
     """A context manager that prints the client's warnings about incomplete key listings to stderr."""
-    log = logging.getLogger("kvclient.ops.scan")
+    log = logging.getLogger("kvclient.ops.listings")
     handler = _Notices(logging.WARNING)
     log.addHandler(handler)
     log.propagate = False  # the command's log would repeat each warning

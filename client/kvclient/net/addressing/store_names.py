@@ -20,7 +20,7 @@ _PREDECLARED = ("default", "statestore", "counters", "sets", "siblings")
 """The stores of a default local cluster. The user may not know them, so "accounts" is no mistake for "counters"."""
 _SHORT_NAME_MAX = 4
 """One new letter often turns a name of this length into another word, such as "sets" into "seats" or "pets"."""
-_log = logging.getLogger("kvclient.net.store_names")
+_log = logging.getLogger(__name__)
 
 
 def closest(name: str, declared: Iterable[str]) -> str | None:

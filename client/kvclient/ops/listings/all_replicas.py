@@ -27,7 +27,7 @@ REPLY_WAIT_S: Final = 10.0
 """Seconds after which a replica that has not answered a read counts as unreachable."""
 Listings = dict[str, dict[str, bytes]]
 """The bodies that the nodes list for one range of keys, by node name and then by key."""
-_log = logging.getLogger("kvclient.ops.scan")
+_log = logging.getLogger(__name__)
 
 
 class AllReplicas:

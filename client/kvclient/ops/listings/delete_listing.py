@@ -33,7 +33,7 @@ from kvclient.wire import lock_keys
 from kvclient.wire.client_messages import UNDECIDED_MARK
 from kvclient.wire.values import NO_VERSION, Version, body_version
 
-_log = logging.getLogger("kvclient.ops.scan")
+_log = logging.getLogger(__name__)
 
 
 async def pages(

@@ -32,7 +32,7 @@ READS_S_MAX: Final = 2.0
 
 One read may wait a second for a transaction that has locked its key (R56).
 """
-_log = logging.getLogger("kvclient.ops.scan")
+_log = logging.getLogger(__name__)
 
 
 class OwnWrites:

@@ -29,7 +29,7 @@ SLEEP_S: Final = 0.1
 UNCONFIRMED_MAX: Final = 32
 """More than the number of renewals that can fail in a row before a key expires."""
 
-_log = logging.getLogger("kvclient.ops.lock")
+_log = logging.getLogger(__name__)
 
 
 class Holder:

@@ -28,7 +28,7 @@ from kvclient.wire.values import format_etag
 BEATS_PER_TTL: Final = 3
 RETRIES_PER_TTL: Final = 10
 
-_log = logging.getLogger("kvclient.ops.keep_alive")
+_log = logging.getLogger(__name__)
 
 
 class Block:

@@ -99,7 +99,7 @@ def make_error(link: NodeConnection | None, reply: Reply) -> KvError:
     return NotConnected(f"the connection to {link.name} was lost {when}")
 
 
-_log = logging.getLogger("kvclient.ops.retry")
+_log = logging.getLogger(__name__)
 
 
 class Failover:

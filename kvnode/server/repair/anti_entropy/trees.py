@@ -74,7 +74,7 @@ The search lets a node create Merkle trees without a scan. It is limited because
 _BARRIER_META: Final = "trees/barrier"
 
 
-_log: Final = logging.getLogger("kvnode.repair.anti_entropy.trees")
+_log: Final = logging.getLogger(__name__)
 
 
 class _Lag:

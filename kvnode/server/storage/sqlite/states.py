@@ -23,7 +23,7 @@ from kvnode.server.storage.sqlite.reader import Reader
 
 _STEP_PAGES: Final = 256
 
-_log = logging.getLogger("kvnode.storage")
+_log = logging.getLogger(__name__)
 
 
 class State:
