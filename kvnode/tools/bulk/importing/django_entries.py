@@ -41,7 +41,7 @@ _DECOMPRESSORS: dict[bytes, tuple[str, str, tuple[int, ...]]] = {
     rb"\x1f\x8b": ("zlib", "decompressobj", (31,)),  # gzip
     rb"\xfd7zXZ\x00": ("lzma", "LZMADecompressor", ()),
     rb"\x04\x22\x4d\x18": ("lz4.frame", "LZ4FrameDecompressor", ()),
-    rb"\x28\xb5\x2f\xfd": ("pyzstd", "ZstdDecompressor", ()),
+    rb"\x28\xb5\x2f\xfd": ("compression.zstd", "ZstdDecompressor", ()),
 }
 """Maps a pattern for the first bytes of a compressed django-redis value to its decompressor.
 
@@ -142,6 +142,8 @@ def _decompressed(data: bytes, bytes_max: int) -> bytes:
         decompressor = getattr(import_module(module), name)(*arguments)
         plain: bytes = decompressor.decompress(data, bytes_max + 1)
     except ImportError as error:
+        if module == "compression.zstd":
+            raise InvalidRequest("the value is compressed with Zstandard; use a Python that supports it") from error
         package = module.partition(".")[0]
         raise InvalidRequest(f"the value is compressed with {package}; install that Python package") from error
     except Exception as error:  # each library has its own exceptions
