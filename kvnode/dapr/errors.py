@@ -1,6 +1,6 @@
 """The errors of the state API, and the table that maps each kind of error to HTTP and gRPC status codes.
 
-Error codes, reasons and message prefixes match Dapr runtime 1.18, because its SDKs and its users' tests compare them.
+Error codes, reasons and message prefixes match the Dapr runtime, because its SDKs and its users' tests compare them.
 Dapr does not report whether a failed write was applied, so two kinds are specific to kvnode: UNAVAILABLE (not applied,
 safe to retry) and UNKNOWN (possibly applied; a read through the same gateway settles it, R281).
 """

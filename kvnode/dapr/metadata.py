@@ -10,7 +10,7 @@ from kvnode import __version__
 from kvnode.dapr import errors
 from kvnode.dapr.settings import TYPE, GatewaySettings
 
-DAPR_VERSION = "1.18.0"
+DAPR_VERSION = "1.19.0"
 """The version of the Dapr runtime whose API the gateway implements."""
 CAPABILITIES = ("ETAG", "TRANSACTIONAL", "TTL")
 """The features that Dapr's metadata API lists for every store.
