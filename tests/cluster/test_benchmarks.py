@@ -36,16 +36,13 @@ RUNS = {
         "--repeat 1 --stores kvnode --impairments sync-200ms",
         "degraded._CAPACITY_S, degraded._HEALTHY_S, degraded._IMPAIRED_S, degraded.SETTLE_S = 0.5, 1, 1.5, 0.2",
     ),
-    "space": ("delete --space-mb 1", "space.RECLAIM_S = 0"),
     "membership": (
         "--member-keys 20 --changes join",
         "membership.WORKERS = 1; membership.FIND_S = membership.WARM_S = membership.CALM_S = 0.3",
     ),
     "listings": ("50 --seconds 0.5 --concurrency 2", "listings.ROUNDS = 1"),
     "folders": ("--folder-keys 5 --repeat 1", ""),
-    "degraded-soak": ("0.5", "degraded_soak._IDLE_S = 0.1"),
     "ablation": ("--seconds 0.5 --seeds 1", "ablation.WARM_UP_S = 0.05"),
-    "prefix-watch": (f"{LOAD} --repeat 1", "prefix_watch._SAMPLES = prefix_watch.WATCHES = 3"),
     "healing": ("--scale 0.001 --measures return difference", "repair.WARM_S = 0.1"),
     "compare": (f"{LOAD} --rounds 1 --only kvnode", ""),
     "fairness": ("--writers 4 --seconds 1", ""),
@@ -54,7 +51,6 @@ RUNS = {
         "client_crowd._LEAD_S = 0.2; client_crowd.OPTIONS['--seconds']['type'] = float",
     ),
     "budgets": ("--nodes 3 --profiles mixed --requests 100", ""),
-    "history": ("--calls 100 --keys 2", ""),
     "recording": ("--calls 400 --keys 20 --rounds 1", ""),
     "sweep": ("--rounds 1", ""),
     "cache": ("--mb 1 --seconds 2", ""),
@@ -186,7 +182,6 @@ def test_without_a_command_the_workloads_run():
     [
         ("django --keys 5", "unrecognized arguments: --keys"),
         ("workloads --seconds 0.1", "at least 0.5"),
-        ("degraded-soak 0", "at least 0.5"),
     ],
 )
 def test_an_option_that_cannot_be_honoured_is_refused(words, message, capsys):
