@@ -32,6 +32,7 @@ from typing import Any, Final
 
 from kvnode.server import messages as m
 from kvnode.server.cluster.error_boundary import ErrorBoundary
+from kvnode.server.cluster.event_clock import EventClock
 from kvnode.server.cluster.no_reply import LOST, UNSENT, NoReply
 from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.validation import CHECKS
@@ -136,7 +137,7 @@ class Batch:
         return any(rpc.ticket == ticket for rpc, ticket in zip(self.rpcs, self.tickets, strict=True))
 
 
-class Batcher:
+class Batcher(EventClock):
     """Groups the requests of `KeyRpc` objects into batches, and routes the replies back."""
 
     def __init__(
@@ -147,20 +148,16 @@ class Batcher:
         `on_rpc_reply` receives each `BatchReply` with a positive request number. Such a reply answers a batch that an
         `Rpc` sent directly, not through this batcher.
         """
+        EventClock.__init__(self, runtime.clock)
         self._on_rpc_reply = on_rpc_reply
         self._peers = peers
         self._errors = errors
-        self._wall_ms = runtime.clock.wall_ms
-        self._monotonic_s = runtime.clock.monotonic_s
         self._timers = runtime.timers
         self._unsent: list[Batch] = []
         self._filling: list[Batch | None] = []
         """The latest unsent batch for each node, by index."""
         self._open: dict[int, Batch] = {}
         self._last = 0
-        self._holds = 0
-        self._now_ms = 0
-        self._now_s = -1.0
         self.flushes = 0
         """Number of times that the collected requests were sent.
 
@@ -169,25 +166,6 @@ class Batcher:
         self.is_stopped = False
         self.protocol_error: m.MessageError | None = None
         """Set by an RPC while it handles a malformed reply. The link that delivered the reply is then closed."""
-
-    # -- the time of the current event
-
-    def now_ms(self) -> int:
-        """Return the cluster's wall-clock time.
-
-        Between `hold` and `release` it is cached, to read the clock only once.
-        """
-        now_ms = self._now_ms or self._wall_ms()
-        if self._holds:
-            self._now_ms = now_ms
-        return now_ms
-
-    def now_s(self) -> float:
-        """Return the monotonic time. Between `hold` and `release` it is cached, to read the clock only once."""
-        now_s = self._now_s if self._now_s >= 0.0 else self._monotonic_s()
-        if self._holds:
-            self._now_s = now_s
-        return now_s
 
     # -- sending
 

@@ -116,7 +116,7 @@ class KeyRequests:
         self._fence = rpcs.peers.view.fence
         self._counts = rpcs.peers.view.counts
         self._health = rpcs.peers.health
-        self._batcher = rpcs.batcher
+        self._event_clock = rpcs.event_clock
         self._strong = strong
         self._contention = strong.contention
         self._visibility = visibility
@@ -198,7 +198,7 @@ class KeyRequests:
     ) -> None:
         if self._contention.clients:  # they can be told to use one coordinator for a contended key
             callback = self._contention.advising(request.link, key, callback)
-        operation = read_operation(self._batcher.now_ms(), timeout_ms, callback, min_replies)
+        operation = read_operation(self._event_clock.now_ms(), timeout_ms, callback, min_replies)
         operation.is_explained = request.is_explained
         self._strong.submit(key, placement, operation)
 
@@ -269,7 +269,7 @@ class KeyRequests:
         if not 0 < timeout_ms <= self._timeout_ms_max or not 0 < issued_at_ms < _ISSUED_MS_LIMIT:
             longest_s = self._limits.timeout_s_max
             raise BadField(f"deadline must be 1 ms to {longest_s:g} s after a valid issue time, got {timeout_ms} ms")
-        if issued_at_ms > self._batcher.now_ms() + _FUTURE_MS:
+        if issued_at_ms > self._event_clock.now_ms() + _FUTURE_MS:
             raise SkewedRequest("the operation's issue time is over an hour ahead of this node; try another node")
 
     # -- eventual writes
@@ -367,7 +367,7 @@ class KeyRequests:
         if token and len(token) != VERSION_BYTES:
             raise BadField(f"token must be {VERSION_BYTES} bytes long, got {len(token)}")
         # The write must exceed its token, and a version from the future would hide all writes until then.
-        if token and not is_plausible(version_timestamp(token), self._batcher.now_ms()):
+        if token and not is_plausible(version_timestamp(token), self._event_clock.now_ms()):
             raise BadField("invalid token: its timestamp is too far in the future to have been issued by a node")
         write = EventualWrite(request, placement.prefix + name, placement, deadline_s, w, token)
         if self._health.is_stalled and (count := stalled.replicas_to_consult(self._peers, placement)) > 1:

@@ -108,6 +108,7 @@ class OptimisticReads:
         self._peers = rpcs.peers
         self._view = rpcs.peers.view
         self._batcher = rpcs.batcher
+        self._event_clock = rpcs.event_clock
         self._registers = registers
         self._strong = strong
         self._strong_reads = strong_reads
@@ -143,7 +144,7 @@ class OptimisticReads:
         if register.needs_recovery or is_locked:
             return None
         body = exposed_body(state)
-        return None if 0 < expiry_ms(body) <= self._batcher.now_ms() else body
+        return None if 0 < expiry_ms(body) <= self._event_clock.now_ms() else body
 
     def try_begin(
         self, read: OptimisticRead, register: CachedRegister, is_strong: bool, r: int, until_s: float
@@ -166,7 +167,7 @@ class OptimisticReads:
         if is_strong and needed > 1:
             self._ask(read, self._strong_reads.fastest_first(placement), needed - 1)
             read.asked_first = read.asked
-            read.asked_s = self._batcher.now_s()
+            read.asked_s = self._event_clock.now_s()
             self._strong_reads.watch(read, read.asked_s)
         elif not is_strong:  # only a quorum read asks more replicas than it needs, in order to repair them
             self._ask(read, placement.others, len(placement.others))
@@ -235,7 +236,7 @@ class OptimisticReads:
         """Turn to all other replicas, because one is slow or has failed. If too few remain, fall back."""
         placement = read.placement
         if reply is NoReply.SLOW:
-            self._strong_reads.note_late(placement, read.pending, self._batcher.now_s())
+            self._strong_reads.note_late(placement, read.pending, self._event_clock.now_s())
         self._strong_reads.forget(read)
         self._ask(read, placement.others, len(placement.others))
         if placement.voters.includes_at_least(read.replied | read.pending, read.needed):
@@ -256,7 +257,7 @@ class OptimisticReads:
             read.answer()
             read.is_answered = True
             read.body = b""
-            read.until_s = self._batcher.now_s() + LATE_REPLY_S
+            read.until_s = self._event_clock.now_s() + LATE_REPLY_S
 
     # -- endings
 
@@ -268,9 +269,9 @@ class OptimisticReads:
             read.abandon()
         elif read.is_strong:
             self._end(read)
-            left_ms = int(1000 * (read.until_s - self._batcher.now_s()))
+            left_ms = int(1000 * (read.until_s - self._event_clock.now_s()))
             min_replies = read.needed if read.needed > read.placement.voters.read_quorum else 0
-            operation = read_operation(self._batcher.now_ms(), left_ms, read.request.reply_result, min_replies)
+            operation = read_operation(self._event_clock.now_ms(), left_ms, read.request.reply_result, min_replies)
             self._strong.execute(read.key, read.placement, operation)
         else:
             del self._open[read]

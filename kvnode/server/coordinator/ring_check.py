@@ -64,7 +64,7 @@ def check(
     mark("leaving-replica-checks-ring")
     peers = rpcs.peers
     sets = {placement.voters for placement in placements}
-    now_s = rpcs.batcher.now_s()
+    now_s = rpcs.event_clock.now_s()
     until_s = min(now_s + wait_s(peers), request.started_s + timeout_s / 2)
     rpc = rpcs.begin(request)
     rpcs.pause(partial(_expire, rpc), until_s - now_s)  # the node's next tick could come after the request's deadline
@@ -80,7 +80,7 @@ def _ask(rpcs: RpcTable, rpc: Rpc, sets: set[Voters], until_s: float, resume: Ca
     peers = rpcs.peers
     view = peers.view
     number = rpc.epoch = view.membership.number
-    while view.membership.number == number and rpcs.batcher.now_s() < until_s:
+    while view.membership.number == number and rpcs.event_clock.now_s() < until_s:
         sets = {voters for voters in sets if voters.joining & peers.responsive}
         asked = [at for at in view.others if any((voters.joining & peers.responsive) >> at & 1 for voters in sets)]
         rpc.send(tuple(asked), until_s, m.ReadBatch, _NO_KEYS)  # only a node in this epoch confirms (R40)

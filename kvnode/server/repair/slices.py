@@ -103,7 +103,7 @@ class _Slices:
         self._handler = handler
         self._rpcs = gate.rpcs
         self._registers = registers = gate.registers
-        self._waits_until_s = gate.rpcs.batcher.now_s() + WAIT_S_MAX
+        self._waits_until_s = gate.rpcs.event_clock.now_s() + WAIT_S_MAX
         self._link = link
         self._batch = batch
         self._keys = _keys(batch)
@@ -152,7 +152,7 @@ class _Slices:
         registers = self._registers
         if self._rpcs.is_stopped or not self.is_open:
             return
-        if (wait_s := self._gate.wait_s(self._batch)) and self._rpcs.batcher.now_s() < self._waits_until_s:
+        if (wait_s := self._gate.wait_s(self._batch)) and self._rpcs.event_clock.now_s() < self._waits_until_s:
             self._rpcs.pause(self.resume, wait_s)
         elif registers.loads.is_full:
             registers.loads.when_free(self.resume)

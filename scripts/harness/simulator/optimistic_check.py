@@ -29,7 +29,7 @@ def check_optimistic_reads(node: Node, reached: Counter[str]) -> None:
 
     def on_begin(read: Any, register: CachedRegister, is_strong: bool, r: int, until_s: float) -> bool:
         state, answer = register.durable, read.answer
-        doubt = _doubt(register, node.rpcs.batcher.now_ms(), is_strong=is_strong)
+        doubt = _doubt(register, node.rpcs.event_clock.now_ms(), is_strong=is_strong)
         if state.accepted_ballot and not is_strong:
             reached[UNDECIDED_PROPOSAL] += 1
 

@@ -65,7 +65,7 @@ class Eventual:
     ) -> None:
         self._rpcs = rpcs
         self._peers = rpcs.peers
-        self._batcher = rpcs.batcher
+        self._event_clock = rpcs.event_clock
         self._registers = registers
         self._replication = replication
         self.unsynced = unsynced
@@ -188,7 +188,7 @@ class Eventual:
     # -- ASSIGN_VERSION
 
     def _new_version(self, register: CachedRegister, above: Version) -> tuple[Version, bool]:
-        return new_version(register.latest, above, self._hlc, self._batcher.now_ms())
+        return new_version(register.latest, above, self._hlc, self._event_clock.now_ms())
 
     def stamp_if_clear(self, key: bytes) -> bytes:
         """Return an encoded version for a key that a scan lists, or empty bytes if that would need a wait (R107)."""
@@ -207,7 +207,7 @@ class Eventual:
         """
         request = write.request
         timestamp = version_timestamp(version)
-        now_ms = self._batcher.now_ms()
+        now_ms = self._event_clock.now_ms()
         if now_ms - timestamp_to_ms(timestamp) > 1000 * write.placement.store.gc_grace_s:
             request.fail(codes.INVALID_REQUEST, "timestamp is older than gc_grace; the key may have been purged since")
         elif not is_plausible(timestamp, now_ms):

@@ -112,6 +112,7 @@ class ReadFanout:
         self._peers = rpcs.peers
         self._view = rpcs.peers.view
         self._batcher = rpcs.batcher
+        self._event_clock = rpcs.event_clock
         self._registers = registers
         self._read_repair = read_repair
         self._on_quorum = on_quorum
@@ -265,7 +266,7 @@ class ReadFanout:
             read.request.statistics.joined += all(exposed_body(state) != body for state in states)
         read.responders = replies.counted
         attempt.is_answered = True
-        attempt.until_s = self._batcher.now_s() + LATE_REPLY_S
+        attempt.until_s = self._event_clock.now_s() + LATE_REPLY_S
         self._await_late_replies(attempt)
         self._on_quorum(read, states, body)
 

@@ -55,7 +55,7 @@ class EventualReads:
     ) -> None:
         self._rpcs = rpcs
         self._peers = rpcs.peers
-        self._batcher = rpcs.batcher
+        self._event_clock = rpcs.event_clock
         self._registers = registers
         self.fanout = ReadFanout(rpcs, registers, read_repair, self._on_quorum)
         self._strong = strong
@@ -147,7 +147,7 @@ class EventualReads:
             yield from self._strong.until_free(rpc, key, read.deadline_s)
         register = self._registers.get(key)
         durable = register.durable
-        if must_settle and may_miss_strong_write([durable], exposed_body(durable), self._batcher.now_ms()):
+        if must_settle and may_miss_strong_write([durable], exposed_body(durable), self._event_clock.now_ms()):
             mark("local-read-finds-proposal")
             self._read_strongly(read, 1)
         else:
@@ -157,7 +157,7 @@ class EventualReads:
 
     def _on_quorum(self, read: EventualRead, states: list[KeyState], body: bytes) -> None:
         placement = read.placement
-        if not may_miss_strong_write(states, body, self._batcher.now_ms()):
+        if not may_miss_strong_write(states, body, self._event_clock.now_ms()):
             self._reply(read.request, body, read)
         elif must_include_strong_writes(placement.voters, read.asked, placement.store.w):
             mark("eventual-read-finds-proposal")
@@ -201,7 +201,7 @@ class EventualReads:
         if read is not None and read.on_body is not None:
             read.on_body(body)
             return
-        if body and 0 < expiry_ms(body) <= self._batcher.now_ms():
+        if body and 0 < expiry_ms(body) <= self._event_clock.now_ms():
             # The value has expired. Without its version, the reader's next write could be ordered before it.
             body = body_header(body)
         explanation = {}

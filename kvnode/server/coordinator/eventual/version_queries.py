@@ -129,7 +129,7 @@ class VersionQueries:
         return False
 
     def _may_wait(self, write: PendingWrite) -> bool:
-        if write.deadline_s < self._rpcs.batcher.now_s():
+        if write.deadline_s < self._rpcs.event_clock.now_s():
             write.request.fail(codes.DEADLINE_EXCEEDED)
         return may_continue(self._peers.view, write.request, write.placement)
 

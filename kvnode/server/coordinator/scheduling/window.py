@@ -76,7 +76,7 @@ class Window:
     def wait(self, request: Request, resume: Callable[[], None]) -> None:
         """Call `resume` when it is the turn of `request`, or reject it once half of its timeout has passed."""
         until_s = wait_ends_s(self._rpcs, self._limits, request)
-        if until_s > self._rpcs.batcher.now_s():
+        if until_s > self._rpcs.event_clock.now_s():
             request.has_passed_gates = True
             self._waiting.add(request, (until_s, resume))
         else:
@@ -84,7 +84,7 @@ class Window:
 
     def enter(self, write: AnyWrite, weight: int) -> Place:
         """Return a place for `write`. If the caller does not `leave` it, it is freed as a stalled one."""
-        place = Place(weight, self._rpcs.batcher.now_s(), self._target_s(write, weight))
+        place = Place(weight, self._rpcs.event_clock.now_s(), self._target_s(write, weight))
         self._places[place] = None
         self._weight += weight
         return place
@@ -106,7 +106,7 @@ class Window:
 
     def leave(self, place: Place) -> None:
         """Free a place, and adapt the limit to the time for which it was held."""
-        took_s = self._rpcs.batcher.now_s() - place.entered_s
+        took_s = self._rpcs.event_clock.now_s() - place.entered_s
         step = min(self._limit, place.weight) // 2
         if took_s > place.target_s:
             self._limit = max(LIMIT_MIN, self._limit - step)
@@ -176,9 +176,9 @@ def wait_ends_s(rpcs: RpcTable, limits: Limits, request: Request) -> float:
     It keeps half of its timeout to run, or it could expire with an unknown outcome.
     """
     message = request.message
-    now_ms = rpcs.batcher.now_ms()
+    now_ms = rpcs.event_clock.now_ms()
     if isinstance(message, m.Mutate) and (message.attempt <= 1 or message.deadline_ms >= now_ms):
-        return rpcs.batcher.now_s() + (message.deadline_ms - now_ms) / 1000 - _half_timeout_s(message)
+        return rpcs.event_clock.now_s() + (message.deadline_ms - now_ms) / 1000 - _half_timeout_s(message)
     # EXPLAIN has no timeout, nor has a retry that comes after its deadline to learn its outcome (R24).
     has_timeout = not isinstance(message, m.Mutate | m.Explain)
     return request.started_s + (_half_timeout_s(message) if has_timeout else limits.timeout_s / 2)

@@ -118,6 +118,7 @@ class StrongReads:
         self._peers = rpcs.peers
         self._health_table = rpcs.peers.health_table
         self._batcher = rpcs.batcher
+        self._event_clock = rpcs.event_clock
         self._local = self._peers.view.local
         self._registers = registers
         self.commits = commits
@@ -152,7 +153,7 @@ class StrongReads:
 
         If this is the read's second try, request it from all replicas.
         """
-        now_s = self._batcher.now_s()
+        now_s = self._event_clock.now_s()
         rpc = reading.rpc
         reading.local = self._registers.digest(self._registers.get(reading.key))
         if reading.is_second:
@@ -351,7 +352,7 @@ class StrongReads:
         return self._result(reading, record.body)
 
     def _result(self, reading: Reading, body: bytes) -> Found:
-        has_expired = 0 < expiry_ms(body) <= self._batcher.now_ms() and not body_is_absent(body)
+        has_expired = 0 < expiry_ms(body) <= self._event_clock.now_ms() and not body_is_absent(body)
         if has_expired:
             mark("quorum-read-finds-expired-value")
             # If this clock decided, a node with a slower one could return the value again afterwards (R63).
@@ -450,7 +451,7 @@ class StrongReads:
             self._hedges_caused.pop(index, None)
         self._replies += 1
         if not self._replies % _SAMPLE_EVERY:
-            self.hedge.observe(self._batcher.now_s() - asked_s)
+            self.hedge.observe(self._event_clock.now_s() - asked_s)
 
 
 class Hedge:

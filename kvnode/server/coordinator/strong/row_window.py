@@ -45,7 +45,7 @@ class RowWindow:
         if self._free_bytes <= 0 or (self._waiting and key != self._next):
             return False
         self._free_bytes -= size_bytes
-        self._held[key] = size_bytes, self._rpcs.batcher.now_s()
+        self._held[key] = size_bytes, self._rpcs.event_clock.now_s()
         return True
 
     def wait(self, key: bytes, resume: Callable[[], None]) -> None:

@@ -62,7 +62,7 @@ class Visibility:
         placement = rpc.place(key)
         ballot = self._registers.get(key).latest.committed_ballot
         self._commits.flush()  # each link delivers the commit ahead of the query
-        until_s = self._rpcs.batcher.now_s() + self._wait_s
+        until_s = self._rpcs.event_clock.now_s() + self._wait_s
         if ballot:
             # A replica that restarts without a quorum could not learn again that its proposal is chosen (R65).
             rpc.send(placement.owners, until_s, m.SyncCommit, key, ballot)

@@ -186,7 +186,7 @@ class IntentResolver:
         return group
 
     def _start_calls(self, group: ParticipantCalls) -> None:
-        now_s = self._rpcs.batcher.now_s()
+        now_s = self._rpcs.event_clock.now_s()
         until_s = group.until_s(now_s)
         # R127's advice for clients with a zone needs the link of a message
         if len(group.left) <= _AT_ONCE_MAX and now_s < until_s and not self._strong.contention.clients:
@@ -215,7 +215,7 @@ class IntentResolver:
 
     def _watch_local_calls(self, timer: Rpc, group: ParticipantCalls, until_s: float) -> Steps:
         """Hand the unfinished local calls to `_call` at the deadline, or once this node is unhealthy."""
-        while (now_s := self._rpcs.batcher.now_s()) < until_s:
+        while (now_s := self._rpcs.event_clock.now_s()) < until_s:
             timer.renew(min(until_s, now_s + TXN_DEGRADED_S))
             yield NEXT_REPLY  # the timer
             if self._peers.health_table.avoided & self._peers.view.local_bit:
@@ -233,7 +233,7 @@ class IntentResolver:
     def _run_calls(self, rpc: Rpc, calls: ParticipantCalls) -> Steps:
         while calls.left:
             key, callback, make_request = calls.left.pop()
-            until_s = calls.until_s(self._rpcs.batcher.now_s())
+            until_s = calls.until_s(self._rpcs.event_clock.now_s())
             callback((yield from self._call(rpc, key, until_s, make_request, calls.is_near)))
 
     def _call(
