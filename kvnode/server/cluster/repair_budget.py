@@ -4,37 +4,23 @@ The rate limit always applies to read repair and proposal resolution. It applies
 handoff and anti-entropy) only if the operator has configured it. Otherwise transfers run at full speed on an idle node,
 and pause after each batch while the node has clients. The purge has its own pace (R230).
 
-This module connects the algorithm in `core.rate_limiter` to the node's clock and to the latency of client requests.
+`core.rate_limiter` has the rate limit, and `duty_cycle` the pauses. This module adapts both to the clients' latency.
 """
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Final
 
 from kvclient.wire.status import RepairBudgetStatus
 from kvnode.config import Limits
 from kvnode.core.rate_limiter import SAMPLES_MIN, RateLimiter
+from kvnode.server.cluster.duty_cycle import DutyCycle
 from kvnode.server.metrics import Statistics
 from kvnode.server.runtime import Clock, Timers
 
 BYTES_PER_S: Final = 16 << 20
 OPERATIONS_PER_S: Final = 6000
 """Default limit on repair operations per second. It does not apply to streaming, hints or anti-entropy."""
-_REST_FACTOR_MAX: Final = 3.0
-"""Maximum length of a bulk transfer's pause, as a multiple of the time that the preceding batch took.
-
-Transfers therefore get at least a quarter of the time, even if client latency is high. Transfers must make progress,
-because the data lacks a replica until they end.
-"""
-_WORK_S_MAX: Final = 0.01
-"""Upper limit on the measured duration of one batch of a bulk transfer.
-
-A longer measurement is reduced to this value, because it means that the process was paused.
-"""
-_IDLE_REST_S: Final = 0.0005
-"""An idle node's pause after each `_WORK_S_MAX` of transfers, which lets the event loop run its other work."""
-_TIMER_RESOLUTION_S: Final = 0.001
 _IDLE_SAMPLES_MAX: Final = 1
 """Maximum number of client latency samples per second at which a node still counts as idle.
 
@@ -53,17 +39,12 @@ class RepairBudget:
 
     def __init__(self, limits: Limits, clock: Clock, timers: Timers, statistics: Statistics) -> None:
         self._clock = clock
-        self._timers = timers
         self._statistics = statistics
         now_s = clock.monotonic_s()
         self.configure(limits)
         self.is_idle = True
         """Whether the node had next to no client requests in the latest observation."""
-        self._rests_until_s = now_s
-        self._awaits_poll = False
-        """Whether a pause has begun since the event loop last read from its sockets."""
-        self._worked_s = 0.0
-        """How long this node has worked on transfers since its latest pause, while it is idle."""
+        self._duty_cycle = DutyCycle(timers, now_s)
         self._observed_s = now_s
         self._used = (0, 0)
         self._in_use = (0.0, 0.0)
@@ -117,38 +98,13 @@ class RepairBudget:
         self.limiter.used_operations += 0 if self._limits_operations else operations
 
     def rest_after(self, began_s: float) -> None:
-        """Pause bulk transfers after a batch of work.
-
-        `began_s` is the monotonic time at which the batch began. The pause limits transfers to half of the node's time,
-        or to as little as a quarter when client latency rises. An idle node pauses only briefly and now and then, so
-        that a request need not wait for the batches of all streams.
-        """
+        """Pause transfers after a batch of work that began at the monotonic time `began_s`."""
         now_s = self._clock.monotonic_s()
         if self.is_idle:
-            self._worked_s += now_s - began_s
-            if self._worked_s >= _WORK_S_MAX:
-                self._worked_s = 0.0
-                self._rest_until(now_s + _IDLE_REST_S)
+            self._duty_cycle.on_batch_while_idle(began_s, now_s)
         else:
             self.charge(0, 0)  # the limiter attributes a rise in latency only to repair that it knows of
-            rest_s = min(now_s - began_s, _WORK_S_MAX) * min(1.0 / self.limiter.share, _REST_FACTOR_MAX)
-            if rest_s > 0.0:
-                self._rest_until(max(self._rests_until_s, now_s) + rest_s)
-
-    def _rest_until(self, until_s: float) -> None:
-        """Pause transfers until that time, and at least until the event loop has read from its sockets.
-
-        The time alone would not suffice. It passes while the same iteration does other work, such as sending the
-        batch, so the batches of all streams could follow each other before the node reads a request.
-        """
-        self._rests_until_s = max(self._rests_until_s, until_s)
-        if not self._awaits_poll:
-            self._awaits_poll = True
-            # The loop may run one callback before it polls, but it polls before a callback that this one schedules.
-            self._timers.call_soon(partial(self._timers.call_soon, self._on_polled))
-
-    def _on_polled(self) -> None:
-        self._awaits_poll = False
+            self._duty_cycle.on_batch_beside_clients(began_s, now_s, self.limiter.share)
 
     def transfer_wait_s(self) -> float:
         """Return the seconds until the next batch of a transfer may start, or 0 if it may now."""
@@ -156,8 +112,7 @@ class RepairBudget:
 
     def rest_s(self) -> float:
         """Return the seconds that remain of the pause that bulk transfers take after each batch, or 0."""
-        rest_s = self._rests_until_s - self._clock.monotonic_s()
-        return max(rest_s, 0.0) + _TIMER_RESOLUTION_S if rest_s > 0.0 or self._awaits_poll else 0.0
+        return self._duty_cycle.rest_s(self._clock.monotonic_s())
 
     def wait_s(self) -> float:
         """Return the seconds until `take` succeeds again, or 0 if it does now."""
