@@ -1,6 +1,6 @@
 """Declares each call of a store: whether it reads or writes, what chooses its quorum (R215), and its shape.
 
-Tracing, the blocking client and the injection of faults follow these declarations.
+Tracing, the blocking and lazy clients, and the injection of faults follow these declarations.
 """
 
 from __future__ import annotations
@@ -85,3 +85,5 @@ CALLS: Final = {
     "watch": CallKind(Access.READ, Quorum.STRONG, Shape.STEPS, has_span=False),
     "watch_prefix": CallKind(Access.READ, Quorum.STRONG, Shape.STEPS, has_span=False),
 }
+ITERATORS: Final = frozenset(name for name, kind in CALLS.items() if kind.shape is Shape.ITERATOR)
+"""The calls that return a finite iterator."""

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import wraps
 from typing import Any, Final
 
+from kvclient.call_kinds import ITERATORS
 from kvclient.errors import EtagMismatch, OperationRefused, OutcomeUnknown
 from kvclient.item import Item, TypedItem, ValuelessItem
 from kvclient.store.base import StoreBase
@@ -30,7 +31,7 @@ def presenting[Class: type[StoreBase]](cls: Class) -> Class:
             continue
         if inspect.iscoroutinefunction(method):
             setattr(cls, name, wraps(method)(_call(method)))
-        elif method.__annotations__["return"].startswith("AsyncIterator"):
+        elif name in ITERATORS:
             setattr(cls, name, wraps(method)(_iterate(method)))
     return cls
 
