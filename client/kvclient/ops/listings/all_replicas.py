@@ -25,6 +25,7 @@ from kvclient.wire.values import VERSION_BYTES
 
 REPLY_WAIT_S: Final = 10.0
 """Seconds after which a replica that has not answered a read counts as unreachable."""
+_NO_BODY: Final = b""
 Listings = dict[str, dict[str, bytes]]
 """The bodies that the nodes list for one range of keys, by node name and then by key."""
 _log = logging.getLogger(__name__)
@@ -125,26 +126,32 @@ class AllReplicas:
         return True
 
     def agreed(self, listings: Listings, key: str) -> bytes | None:
-        """Return the body that all replicas list for `key`, which is empty if it is absent, or None if it needs `get`.
+        """Return the body on which the replicas' listings agree for `key`, or None if only `get` can tell.
 
-        `listings` must be the current result of `ranges`, and its range must contain the key.
+        The body is empty if no replica has the key. `listings` must be the current result of `ranges`, and its range
+        must contain the key.
         """
-        table = self._table
-        if self._pool.table is not table and self._pool.table.ring != table.ring:
+        if self._pool.table is not self._table and self._pool.table.ring != self._table.ring:
             return None
         bodies = [rows[key] for rows in listings.values() if key in rows]
-        copies = self._replicas
-        if len(bodies) < copies:
-            partition = table.partition(f"{self._store}\0{key}".encode())
-            owners = table.owner_names(partition, copies)
-            copies = len(owners)
-            unlisted = [node for node in owners if partition not in self._listed.get(node, ())]
-            if unlisted or not owners:
-                copies -= len(unlisted)
-                is_usable = any(link.name in unlisted for link in self._pool.router.owners(partition, self._replicas))
-                if is_usable or copies < self._quorum:
-                    return None
-                self.missed.update(unlisted)
-            if not bodies:
-                return b""
-        return bodies[0] if bodies[0] and bodies.count(bodies[0]) == copies else None  # an undecided key has no body
+        witnesses = self._replicas if len(bodies) >= self._replicas else self._witnesses(key)
+        if witnesses is None:
+            return None
+        if not bodies:
+            return _NO_BODY
+        is_decided = bodies[0] != _NO_BODY  # a listing has no body for a key with an undecided proposal
+        return bodies[0] if is_decided and bodies.count(bodies[0]) == witnesses else None
+
+    def _witnesses(self, key: str) -> int | None:
+        """Return how many of the key's replicas have listed its partition, or None if they may not speak for all."""
+        partition = self._table.partition(f"{self._store}\0{key}".encode())
+        owners = self._table.owner_names(partition, self._replicas)
+        unlisted = [node for node in owners if partition not in self._listed.get(node, ())]
+        witnesses = len(owners) - len(unlisted)
+        if owners and not unlisted:
+            return witnesses
+        can_ask_another = any(link.name in unlisted for link in self._pool.router.owners(partition, self._replicas))
+        if can_ask_another or witnesses < self._quorum:
+            return None
+        self.missed.update(unlisted)
+        return witnesses
