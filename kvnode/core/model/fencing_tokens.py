@@ -13,7 +13,12 @@ from typing import Final
 TOKENS_PER_MS: Final = 1000
 
 
+def token_bound_at(time_ms: int) -> int:
+    """Return a number above every token that a counter from 0 can have issued by `time_ms`."""
+    return TOKENS_PER_MS * time_ms
+
+
 def counter_after_restore(counter: int, unused_ms: int, restored_ms: int) -> int:
     """Return the value of a `counter` that was last written `unused_ms` before the restore at `restored_ms`."""
     # A counter that a user has set above the time keeps its lead, or every restore would continue from one value.
-    return max(TOKENS_PER_MS * restored_ms, counter + TOKENS_PER_MS * max(0, unused_ms))
+    return max(token_bound_at(restored_ms), counter + TOKENS_PER_MS * max(0, unused_ms))

@@ -1,5 +1,6 @@
 """The values that a restore gives to a store's fencing token counter, so that no token is issued twice (R259).
 
+A restore raises the counter to a bound that grows with time, and that no lost token can exceed (see `fencing_tokens`).
 `--restore` may read no clock (R146), so it writes `skipped`, and the nodes raise that when they issue the first token.
 `kvnode restore` writes `raised`, which also serves a partial restore, of which the nodes know nothing.
 """
@@ -8,7 +9,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from kvnode.core.model.fencing_tokens import TOKENS_PER_MS, counter_after_restore
+from kvnode.core.model.fencing_tokens import counter_after_restore, token_bound_at
 from kvnode.tools.bulk.backup.archive import Summary
 
 TOKENS_SKIPPED = 2**32
@@ -31,10 +32,12 @@ def _saved(summary: Summary, store: str) -> int:
 def skipped(summary: Summary, store: str) -> int:
     """Return the least value of the store's counter after a restore. It follows from the backup alone."""
     counter = _saved(summary, store)
-    backup_us = TOKENS_PER_MS * backup_time_ms(summary)
-    # A counter that an earlier restore has raised must not pass the time: 2^32 microseconds are 71 minutes, in which a
-    # restore of an older backup would issue smaller tokens.
-    return min(counter + TOKENS_SKIPPED, backup_us) if counter <= backup_us else counter + TOKENS_SKIPPED
+    bound = token_bound_at(backup_time_ms(summary))
+    if counter > bound:  # a user has set it above the bound, and it keeps that lead
+        return counter + TOKENS_SKIPPED
+    # A counter that an earlier restore has raised is close to the bound. Skipping past it would outrun the time by up
+    # to 71 minutes, in which a restore of an older backup would issue smaller tokens.
+    return min(counter + TOKENS_SKIPPED, bound)
 
 
 def is_capped(summary: Summary, store: str) -> bool:
