@@ -8,7 +8,7 @@ The configuration comes from the first of these sources that exists:
 4. The configuration that was last started in `./.kvnode`.
 5. A default of three nodes on ports 7401 to 7403.
 
-Once nodes have served, their stored ring defines the membership (`kvnode.server.process.bootstrap`). Planning writes no
+Once nodes have served, their stored ring defines the membership (`server.process.ring_snapshot`). Planning writes no
 data to the data directory.
 """
 
@@ -149,9 +149,9 @@ def last_served(directory: Path) -> Config | None:
     """Return the cluster that has its data in `directory`, or None if no node has served there. Raises LocalError."""
     if (before := _started_with(directory)) is None:
         return None
-    from kvnode.server.process import bootstrap
+    from kvnode.server.process import ring_snapshot
 
-    note = bootstrap.latest_snapshot(directory, before.cluster_name, before)
+    note = ring_snapshot.latest_snapshot(directory, before.cluster_name, before)
     return None if note is None else with_ring(before, note)
 
 
@@ -166,16 +166,16 @@ def _from_saved_ring(
     """
     # Imported lazily because it loads the storage engine, which client commands do not need.
     from kvnode.server.cluster.view import ring_record
-    from kvnode.server.process import bootstrap
+    from kvnode.server.process import ring_snapshot
 
-    note = bootstrap.latest_snapshot(config.data_dir, config.cluster_name, before)
+    note = ring_snapshot.latest_snapshot(config.data_dir, config.cluster_name, before)
     if note is None:
         return None
     stored = with_ring(config, note, before.nodes if before else ())
     _check_options(stored, nodes, replication)
     # `--nodes` matches the stored ring, as just checked, so the file's own list of nodes makes no difference then.
     requested = replication.applied_to(config if nodes is None else replace(config, nodes=stored.nodes))
-    difference = bootstrap.parse_ring(note).difference(ring_record(requested))
+    difference = ring_snapshot.parse_ring(note).difference(ring_record(requested))
     if difference:
         stored = _with_last_w_and_r(stored, before, source)
     if replication.w or replication.r:  # the options may change W and R, but not N
@@ -191,11 +191,11 @@ def _from_saved_ring(
 
 def _with_last_w_and_r(stored: Config, before: Config | None, source: Path | None) -> Config:
     """Return `stored` with the W and R that the cluster last used."""
-    from kvnode.server.process import bootstrap
+    from kvnode.server.process import stored_settings
 
     # `before` was read from the saved copy. If that is also the file that differs, only the nodes know the old values.
     is_copy_intact = source is not None and not saved_config.is_saved_copy(source)
-    last = before.stores if before and is_copy_intact else bootstrap.stored_settings(stored)
+    last = before.stores if before and is_copy_intact else stored_settings.last_used(stored)
     if before and last:  # a W or R of 1 may only be the former default (R257)
         last = saved_config.with_new_defaults(
             stored.data_dir / CONFIG_FILE, replace(before, stores=last), stored
@@ -230,9 +230,11 @@ def with_w_and_r_of(last: Mapping[str, StoreConfig], stores: Mapping[str, StoreC
 
 def _with_stored_types(config: Config, before: Config | None) -> Config:
     """Return `config`, adjusted so that stores with plain values do not become CRDT stores."""
-    from kvnode.server.process import bootstrap
+    from kvnode.server.process import stored_settings
 
-    return config if statefile.is_supervised(config.data_dir) else bootstrap.keep_value_stores_of_all(config, before)
+    return (
+        config if statefile.is_supervised(config.data_dir) else stored_settings.keep_value_stores_of_all(config, before)
+    )
 
 
 def with_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig, ...] = ()) -> Config:

@@ -21,7 +21,7 @@ from kvnode.core.ring import RingNode, RingRecord, get_ring
 from kvnode.server import stopped
 from kvnode.server.cluster.epochs import META
 from kvnode.server.cluster.view import EPOCH
-from kvnode.server.process.bootstrap import parse_ring
+from kvnode.server.process.ring_snapshot import parse_ring
 from kvnode.server.storage import data_dir
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.offline import OfflineRows

@@ -17,7 +17,7 @@ from unit.server.storage.directories import assert_refused, contents, salvaged
 from kvnode.config import Config, local
 from kvnode.server import stopped
 from kvnode.server.migration import rocksdb_log
-from kvnode.server.process import bootstrap
+from kvnode.server.process import bootstrap, ring_snapshot
 from kvnode.server.storage import data_dir, disk, row_codec
 from kvnode.server.storage.database import Damage
 from kvnode.server.storage.disk import DiskEngine
@@ -149,7 +149,7 @@ async def test_a_first_start_can_be_repeated_after_a_crash(tmp_path: Path, point
     assert await rows_after_start(root) == ROWS - 1
     fields = json.loads((root / NODE / data_dir.IDENTITY_FILE).read_text())
     assert (fields["format"], fields["node_id"], fields["since"]) == (data_dir.FORMAT, 7, fields["incarnation"])
-    assert not bootstrap.first_epoch(config_of(root), NODE).ring.has_hosts
+    assert not ring_snapshot.first_epoch(config_of(root), NODE).ring.has_hosts
 
 
 @pytest.mark.patches

@@ -13,7 +13,7 @@ from kvnode.config import Limits, local
 from kvnode.core.quorum import Quorums
 from kvnode.core.ring import get_ring
 from kvnode.server.cluster.view import initial_epoch
-from kvnode.server.process.bootstrap import make_snapshot
+from kvnode.server.process.ring_snapshot import make_snapshot
 from kvnode.server.stopped import engine_of
 from kvnode.server.storage import backends, row_codec
 from kvnode.server.storage.data_dir import DataDirectory

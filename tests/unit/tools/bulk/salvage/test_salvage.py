@@ -27,7 +27,7 @@ from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record, entry_ma
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from kvnode.server import messages as m
 from kvnode.server.cluster.view import ring_key
-from kvnode.server.process.bootstrap import make_snapshot
+from kvnode.server.process.ring_snapshot import make_snapshot
 from kvnode.server.stopped import engine_of
 from kvnode.server.storage import backends, row_codec
 from kvnode.server.storage.data_dir import DataDirectory
