@@ -27,7 +27,7 @@ from kvnode.server.storage import changed_rows, row_codec
 from kvnode.testing.simulation.world import MAIN, SimHost, SimWorld
 from kvnode.tools.bulk.backup import pacing
 from kvnode.tools.bulk.backup.snapshot import ClusterSnapshot
-from kvnode.tools.bulk.continuous import increments, writer
+from kvnode.tools.bulk.continuous import audit, writer
 from kvnode.tools.bulk.continuous.follower import Follower, Job
 from kvnode.tools.bulk.continuous.increments import Increments
 from scripts.harness.simulator.mutants import points as mutants
@@ -352,7 +352,7 @@ async def test_an_audit_runs_beside_the_points_and_reports_a_difference(
             level,
             lambda text, *args, level=level: log.append((level, text % args, file.newest and file.newest.describe())),
         )
-    monkeypatch.setattr(increments, "AUDIT_S", 10.0)
+    monkeypatch.setattr(audit, "AUDIT_S", 10.0)
     monkeypatch.setattr(pacing, "PACED_PAGE_KEYS", 1)
     monkeypatch.setattr(pacing, "WINDOW_MAX", 1)
     if is_wrong:

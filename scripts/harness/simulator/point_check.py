@@ -72,12 +72,13 @@ class PointCheck(ExitStack):
                 return drafts.enter_context(self.file.drafting(Scope("sim", {}), is_whole=is_whole))
 
             async with self.source.taken(kv, 0.0, lambda seconds: None) as taken:
-                draft = await self.source.read(kv, taken, begin)
+                reading = await self.source.read(kv, taken, begin)
+                draft = reading.draft
                 if not is_stored:
                     return
                 point = draft.commit(taken.time_ms, 1000)
                 drafts.close()
-                self.source.note_stored(point)
+                self.source.note_stored(reading, point)
                 if draft.is_whole:
                     self.counts["whole"] += 1
                     return

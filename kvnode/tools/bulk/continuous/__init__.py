@@ -8,5 +8,5 @@ ordinary backup.
 
 Start with `follower`, the command's loop. It stays with one cluster by its `identity`, and backs off as its `schedule`
 says, for which `copies` asks the nodes. `increments` reads the keys of a snapshot that have changed, and falls back to
-`whole_read`. Between two points, `upkeep` frees space.
+`whole_read`, with which `audit` compares a point now and then. Between two points, `upkeep` frees space.
 """

@@ -193,18 +193,19 @@ class Follower:
                         drafts.close()
                         return drafts.enter_context(self._file.drafting(scope, is_whole=is_whole))
 
-                    draft = await self._source.read(kv, taken, begin)
+                    reading = await self._source.read(kv, taken, begin)
             except NoSnapshot, CannotWrite:
                 await self._note_cost(kv, sum(pauses_s), round_trip_s, opened_s)
                 raise
             read_s = await self._note_cost(kv, sum(pauses_s), round_trip_s, opened_s)
+            draft = reading.draft
             while draft.index_some():  # noqa: ASYNC110
                 await asyncio.sleep(0)  # the client must answer heartbeats
             previous = self._file.newest
             self._identity.record(node_ids)
             self._file.remember(_OPTIONS, self._options)
             point = draft.commit(taken.time_ms, round(1000 * max(self._schedule.interval_s, read_s)))
-        self._source.note_stored(point)
+        self._source.note_stored(reading, point)
         snapshot.report_point(kv, point.time_ms)
         await self._report(kv, previous, point, draft.changed)
 

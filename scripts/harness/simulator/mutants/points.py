@@ -62,8 +62,8 @@ def point_ignores_a_clock_that_goes_back(patch: Patcher) -> None:
 def _alter_base(patch: Patcher, **fields: Any) -> None:
     note_stored = Increments.note_stored
 
-    def altered(source: Increments, point: Any) -> None:
-        note_stored(source, point)
+    def altered(source: Increments, reading: Any, point: Any) -> None:
+        note_stored(source, reading, point)
         source._base = source._base and source._base._replace(**fields)
 
     patch.setattr(Increments, "note_stored", altered)
