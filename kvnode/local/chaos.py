@@ -54,15 +54,9 @@ class Chaos:
             self._error = error
 
     def __enter__(self) -> None:
-        if CALLS in self._kinds:
+        if disturbs_calls(self):
             self._running.enter_context(call_faults.injecting(self._faults._log, self._seed))
-        self._disturb_nodes(self._running)
-
-    def _disturb_nodes(self, stack: ExitStack) -> None:
-        """Begin the faults of the nodes, which last until `stack` is closed."""
-        if self._kinds != [CALLS]:
-            self._thread.start()
-            stack.callback(self._heal)
+        disturb_nodes(self, self._running)
 
     def __exit__(self, *error: Any) -> None:
         self._running.__exit__(*error)
@@ -80,3 +74,18 @@ class Chaos:
 
     async def __aexit__(self, *error: Any) -> None:
         await asyncio.to_thread(self.__exit__, *error)
+
+
+# `kvnode chaos` begins the two kinds of fault at different times. These are no methods, because those would be public.
+
+
+def disturbs_calls(chaos: Chaos) -> bool:
+    """Return whether the calls of programs get faults too."""
+    return CALLS in chaos._kinds
+
+
+def disturb_nodes(chaos: Chaos, stack: ExitStack) -> None:
+    """Begin the faults of the nodes, which last until `stack` is closed."""
+    if chaos._kinds != [CALLS]:
+        chaos._thread.start()
+        stack.callback(chaos._heal)

@@ -15,15 +15,15 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import kvclient
-from kvclient.internal import each
+from kvclient.internal import Partitions, each
 from kvclient.net.addressing import credentials
 from kvnode import __version__
 from kvnode.faults import call_faults
 from kvnode.faults.fault_log import FaultLog
 from kvnode.faults.injections import Injection, Untested, last_faults
 from kvnode.faults.interface import log_of
-from kvnode.faults.schedule import CALLS
-from kvnode.local.embedded import LocalCluster
+from kvnode.local.chaos import Chaos, disturb_nodes, disturbs_calls
+from kvnode.local.embedded import LocalCluster, config_file_of
 from kvnode.local.statefile import LocalError
 from kvnode.testing.history.history import History
 from kvnode.testing.history.internal import begin_final_reads, choose_cluster, recording_of, set_zero
@@ -104,40 +104,57 @@ class Outcome(NamedTuple):
 def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: Callable[[str], None]) -> Outcome:
     """Run the program until it ends, its time is over or `interrupted` is set. Raises LocalError or ConfigError."""
     prepare(plan)
-    with cluster as url:
+    with ExitStack() as stack:
+        url = stack.enter_context(cluster)
         try:
             chaos = cluster.chaos(seed=plan.seed, kinds=plan.kinds)
         except ValueError as error:
             raise kvclient.ConfigError(str(error)) from error
-        with History(calls_max=plan.calls_max) as history:
-            log = log_of(cluster.faults)
-            journal = choose_cluster(history, log.addresses)
-            tell(f"started a temporary cluster at {url}; the seed is {plan.seed}")
-            with ExitStack() as services, ExitStack() as faults:
-                # Unlike the faults of nodes, these cannot wait for the first call, because processes inherit them.
-                calls = services.enter_context(call_faults.injecting(log, plan.seed)) if CALLS in chaos._kinds else None
-                variables = start_gateway(cluster, plan, services, tell)
-                zero_ns = log.now_ns()
-                set_zero(history, zero_ns)
-
-                def heal() -> None:
-                    if calls is not None:
-                        calls.end()
-                    if has_begun(journal, log):
-                        tell("healing the cluster, and checking the calls")
-                    faults.close()
-
-                begin_faults = partial(chaos._disturb_nodes, faults)
-                timer = Timer(journal, log, plan.duration_s, repeats=plan.repeats, begin_faults=begin_faults, tell=tell)
-                ticker = Ticker(log, zero_ns, tell) if plan.shows_faults else None
-                runs = _Runs(plan, interrupted, timer, ticker, journal, log)
-                runs.supervise({**os.environ, **variables, "KVNODE_URL": url}, heal)
-                untested = {} if calls is None else calls.untested()
-            with output.step("reading the recorded keys"):
-                read_recorded_keys(history, url)
+        history = stack.enter_context(History(calls_max=plan.calls_max))
+        runs, untested = _run_under_faults(_Stage(cluster, url, chaos, history), plan, interrupted, tell)
+        with output.step("reading the recorded keys"):
+            read_recorded_keys(history, url)
     with output.step("checking the calls"):
         report = history.check(exempt=plan.exempt)
     return Outcome(report, runs.exit_codes, runs.failed_run_ns, runs.ended_after_signal, untested)
+
+
+class _Stage(NamedTuple):
+    """A running cluster, its faults, which have not begun, and the history that records its clients."""
+
+    cluster: LocalCluster
+    url: str
+    chaos: Chaos
+    history: History
+
+
+def _run_under_faults(
+    stage: _Stage, plan: Plan, interrupted: threading.Event, tell: Callable[[str], None]
+) -> tuple[_Runs, Untested]:
+    """Run the program, and leave the cluster healed. Return its runs, and the errors that its calls have not met."""
+    log = log_of(stage.cluster.faults)
+    journal = choose_cluster(stage.history, log.addresses)
+    tell(f"started a temporary cluster at {stage.url}; the seed is {plan.seed}")
+    with ExitStack() as services, ExitStack() as node_faults:
+        # Unlike the faults of nodes, these cannot wait for the first call, because processes inherit them.
+        calls = services.enter_context(call_faults.injecting(log, plan.seed)) if disturbs_calls(stage.chaos) else None
+        variables = start_gateway(stage.cluster, plan, services, tell)
+        zero_ns = log.now_ns()
+        set_zero(stage.history, zero_ns)
+
+        def heal() -> None:
+            if calls is not None:
+                calls.end()
+            if has_begun(journal, log):
+                tell("healing the cluster, and checking the calls")
+            node_faults.close()
+
+        begin_faults = partial(disturb_nodes, stage.chaos, node_faults)
+        timer = Timer(journal, log, plan.duration_s, repeats=plan.repeats, begin_faults=begin_faults, tell=tell)
+        ticker = Ticker(log, zero_ns, tell) if plan.shows_faults else None
+        runs = _Runs(plan, interrupted, timer, ticker, journal, log)
+        runs.supervise({**os.environ, **variables, "KVNODE_URL": stage.url}, heal)
+        return runs, {} if calls is None else calls.untested()
 
 
 def prepare(plan: Plan) -> None:
@@ -171,7 +188,7 @@ def start_gateway(cluster: LocalCluster, plan: Plan, stack: ExitStack, tell: Cal
         return {}
     assert cluster.directory is not None
     try:
-        variables = stack.enter_context(gateway.running(cluster.directory, plan.http_port, cluster._file))
+        variables = stack.enter_context(gateway.running(cluster.directory, plan.http_port, config_file_of(cluster)))
     except LocalError as error:
         if plan.http_port is not None:
             raise
@@ -244,7 +261,7 @@ def read_recorded_keys(history: History, url: str) -> None:
 async def _read_all(url: str, names: Sequence[str]) -> None:
     """Read each key from all of its replicas, because most losses show only in a read."""
     async with kvclient.connect(url, connect_timeout=FINAL_READS_S) as kv:
-        table = kv._pool.table
+        table = Partitions(kv).table
 
         async def read(name: str) -> None:
             store, _, key = name.partition("\0")
