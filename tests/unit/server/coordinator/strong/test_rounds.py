@@ -419,7 +419,7 @@ def preempt_slow_round() -> tuple[World, Call, Caught]:
     put(world, b"competitor", b)
     world.run(0.1)
     strong = world.hosts[a].node.strong
-    strong.round_s, strong._rng = 0.3, SimpleNamespace(random=lambda: 0.99)
+    strong.round_s, strong._failed._rng = 0.3, SimpleNamespace(random=lambda: 0.99)
     accepts.release()
     return world, call, commits
 
