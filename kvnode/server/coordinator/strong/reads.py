@@ -37,6 +37,7 @@ from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.read_repair import ReadRepair
 from kvnode.server.coordinator.ring_change import is_from_other_ring
 from kvnode.server.coordinator.strong.commits import Commits
+from kvnode.server.coordinator.strong.hedge import Hedge
 from kvnode.server.metrics import Statistics
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
@@ -47,7 +48,6 @@ _SILENT_HEDGES: Final = 8
 A few hedges are normal, because every read that is slower than the 95th percentile is hedged.
 """
 _HEDGES_PER_TICK: Final = 256
-_SAMPLES: Final = 128
 _SAMPLE_EVERY: Final = 8
 
 
@@ -452,25 +452,3 @@ class StrongReads:
         self._replies += 1
         if not self._replies % _SAMPLE_EVERY:
             self.hedge.observe(self._event_clock.now_s() - asked_s)
-
-
-class Hedge:
-    """Tracks the hedge delay: the p95 of replica response times, clamped to a range.
-
-    Hedged reads are sampled too. Otherwise slow replies would be missing from the samples, and if all replicas were
-    slow, every read would be hedged.
-    """
-
-    def __init__(self, shortest_s: float, longest_s: float) -> None:
-        self.delay_s = longest_s
-        self.shortest_s = shortest_s
-        self._longest_s = longest_s
-        self._samples: list[float] = []
-
-    def observe(self, latency_s: float) -> None:
-        """Add a sample, and recompute the delay once there are enough."""
-        self._samples.append(latency_s)
-        if len(self._samples) == _SAMPLES:
-            self._samples.sort()
-            self.delay_s = min(self._longest_s, max(self.shortest_s, self._samples[_SAMPLES * 95 // 100]))
-            self._samples.clear()
