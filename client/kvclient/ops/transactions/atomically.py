@@ -18,11 +18,12 @@ from typing import Any, Final
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, OutcomeUnknown, client_closed
 from kvclient.item import Item
 from kvclient.ops.requests.context import ClientContext
-from kvclient.ops.transactions import transact
+from kvclient.ops.transactions import pauses, transact
 from kvclient.ops.transactions.buffered import BufferedWrite
-from kvclient.ops.transactions.commit_queue import Seat, Verdict, own_copy, pause_s
+from kvclient.ops.transactions.commit_queue import own_copy
 from kvclient.ops.transactions.handle import Found, MakeSteps, Run, Transaction
 from kvclient.ops.transactions.reads import Reads
+from kvclient.ops.transactions.seat import Seat, Verdict
 from kvclient.ops.transactions.sharing import Sharing
 from kvclient.ops.transactions.transact import KeySteps
 from kvclient.ops.transactions.txn_lease import LeaseCondition
@@ -313,7 +314,7 @@ class TxnRetryLoop:
         """Wait before the next run, after a commit of this call's own has conflicted on the key `name`."""
         if self._is_nested:
             self._busy_name = name
-            await asyncio.sleep(pause_s(self._took_s, self._conflicts, self._reads.left_s()))
+            await asyncio.sleep(pauses.after_conflict_s(self._took_s, self._conflicts, self._reads.left_s()))
             return
         sharing = self._sharing
         if sharing is not None and name == self._busy_name:

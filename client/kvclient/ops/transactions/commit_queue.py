@@ -20,34 +20,21 @@ import asyncio
 import copy
 import heapq
 from contextlib import suppress
-from dataclasses import dataclass, field
-from enum import Enum, auto
 from typing import Final
 
-from kvclient import runtime
 from kvclient.errors import EtagMismatch, KvError, OutcomeUnknown, Overloaded
 from kvclient.item import Item
 from kvclient.operation_ids import OperationId
 from kvclient.ops.requests import read
 from kvclient.ops.requests.batch import each
 from kvclient.ops.requests.context import ClientContext
-from kvclient.ops.transactions import transact
+from kvclient.ops.transactions import pauses, transact
 from kvclient.ops.transactions.batch import Batch
-from kvclient.ops.updates.update import RACE_PAUSE_S
+from kvclient.ops.transactions.seat import Seat, State, Verdict
 from kvclient.ops.updates.update_queue import LATE_S, WAITING_MAX
 from kvclient.state.busy_keys import CALLS_MAX, BusyKey
 from kvclient.state.unknown_writes import UnknownWrite
 
-PAUSE_COMMITS: Final = 12
-"""The longest pause after a conflict with another client, in units of the time that the failed commit took.
-
-Commits that fail also occupy the key, and take longer the more clients compete. The pause grows with them.
-"""
-PAUSE_SHARE_MAX: Final = 0.125
-"""The part of a call's remaining time that such a pause may take. The call may need many more tries."""
-MAKE_WAY_COMMITS: Final = 2
-MAKE_WAY_S_MAX: Final = 0.25
-"""The average pause after a shared commit on a key that other clients want, in the same units, and its limit."""
 OPEN_S_MIN: Final = 0.008
 OPEN_S_MAX: Final = 0.1
 """The limits of the time for which a batch takes members."""
@@ -60,66 +47,6 @@ BACKLOG_COMMITS: Final = 3
 
 class _Withdrawn(KvError):
     """A batch is not sent, because it has the writes of a call that has ended. The other members run again."""
-
-
-class State(Enum):
-    """Where a call is in its queue."""
-
-    AWAY = auto()
-    """It runs or validates its function without the turn."""
-    WAITING = auto()
-    HAS_TURN = auto()
-    MEMBER = auto()
-    REFUSED = auto()
-    """It has too little time left, or its client is closed."""
-
-
-@dataclass(frozen=True)
-class Verdict:
-    """What became of a member. Unless it is committed or has an error, its function must run again."""
-
-    is_committed: bool = False
-    error: BaseException | None = None
-    cause: KvError | None = None
-    """Why the commit failed."""
-    other_key: bytes = b""
-    """A key for which the call must now queue instead."""
-
-
-@dataclass(eq=False)
-class Seat:
-    """One call's place in a queue."""
-
-    began_s: float
-    timeout_s: float
-    is_alone: bool
-    """Whether the call commits by itself, during its turn."""
-    goes_first: bool = False
-    """Whether the call needs a batch without members, because it cannot use their buffered writes."""
-    state: State = State.AWAY
-    ticket: int = 0
-    writes: bool = False
-    served_before: tuple[float, int, int] = (0.0, 0, 0)
-    """The time at which the call joined, and how many commits and calls the queue had completed by then."""
-    verdict: Verdict = field(default_factory=Verdict)
-    changed: asyncio.Event = field(default_factory=asyncio.Event)
-    timer: asyncio.TimerHandle | None = None
-
-    @property
-    def deadline_s(self) -> float:
-        """The loop time at which the call's timeout ends."""
-        return self.began_s + self.timeout_s
-
-    def become(self, state: State) -> None:
-        """Change the state, and wake the call."""
-        self.state = state
-        self.changed.set()
-
-    async def leaves(self, state: State) -> None:
-        """Wait until the state is no longer `state`."""
-        while self.state is state:
-            self.changed.clear()
-            await self.changed.wait()
 
 
 class CommitQueue:
@@ -263,7 +190,7 @@ class CommitQueue:
         key.contended_until_s = key.busy_until_s
         key.conflicts += 1
         key.yielding.lose()
-        key.paused_until_s = self._loop.time() + pause_s(took_s, key.conflicts, left_s)
+        key.paused_until_s = self._loop.time() + pauses.after_conflict_s(took_s, key.conflicts, left_s)
 
     # -- the task
 
@@ -418,15 +345,11 @@ class CommitQueue:
             self._context.unknown_writes.add(self._in_flight)
 
     def _make_way(self, calls: int) -> None:
-        """After a commit of `calls` calls, leave the key to any other clients for a while.
-
-        Of the clients that commit at once, all but one waste their work. A pause costs a client with batches little,
-        because its next batch grows meanwhile. With one call at a time, it would lose its rate, so it does not pause.
-        """
-        key, now_s = self.key, self._loop.time()
+        """After a commit of `calls` calls, leave the key to any other clients for a while."""
+        key = self.key
+        now_s = self._loop.time()
         if now_s < key.contended_until_s:
-            commits = min(calls - 1, MAKE_WAY_COMMITS) * (0.5 + runtime.fraction())
-            key.paused_until_s = max(key.paused_until_s, now_s + min(commits * key.commit_s, MAKE_WAY_S_MAX))
+            key.paused_until_s = max(key.paused_until_s, now_s + pauses.after_shared_commit_s(calls, key.commit_s))
 
     def _after_conflict(self, name: bytes, conflict: EtagMismatch, took_s: float) -> None:
         if name != self.key.name and self.batch.readers[name] < len(self._members):
@@ -485,8 +408,3 @@ def own_copy(error: KvError) -> KvError:
     own = copy.copy(error)
     own.__cause__ = error.__cause__
     return own
-
-
-def pause_s(took_s: float, conflicts: int, left_s: float) -> float:
-    """Return for how long to back off after `conflicts` consecutive ones, of which the last commit took `took_s`."""
-    return runtime.fraction() * min(max(RACE_PAUSE_S, PAUSE_COMMITS * took_s) / conflicts, left_s * PAUSE_SHARE_MAX)

@@ -8,8 +8,9 @@ from kvclient.item import Item
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.transactions.batch import Fit
 from kvclient.ops.transactions.buffered import BufferedWrite
-from kvclient.ops.transactions.commit_queue import CommitQueue, Seat, State, Verdict
+from kvclient.ops.transactions.commit_queue import CommitQueue
 from kvclient.ops.transactions.handle import Run
+from kvclient.ops.transactions.seat import Seat, State, Verdict
 from kvclient.state.busy_keys import BusyKey
 from kvclient.wire.values import Version
 
