@@ -1,4 +1,4 @@
-"""Read the saved preview of `kvnode restore --only`, and check it against the backup (R204).
+"""Select the keys that the saved preview of `kvnode restore --only` lists, and check them against the backup (R204).
 
 The input may be a pipe, and by mistake an endless one or an unrelated dump. Each entry is therefore checked as it
 arrives, and only the fields that the restore needs are kept, in a temporary file.
@@ -11,47 +11,22 @@ import pickle
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from typing import IO, Any, NamedTuple, cast
+from typing import IO, Any
 
 from kvclient import InvalidRequest
-from kvclient.wire.values import parse_etag
 from kvnode.tools.admin import output
 from kvnode.tools.bulk import jsonl, pipes
-from kvnode.tools.bulk.importing import streams
-from kvnode.tools.bulk.importing.json_stream import JsonStream, unindent
+from kvnode.tools.bulk.importing.json_stream import unindent
 from kvnode.tools.bulk.restore.differences import side_text
+from kvnode.tools.bulk.restore.preview_entries import Entry, read_entries
 from kvnode.tools.bulk.restore.restore_part import Part
 from kvnode.tools.bulk.restore.sorted_part import SortedPart
 
-_FIELD_STARTS = {
-    "store": ('"',),
-    "key": ('"',),
-    "etag": ('"', "n"),
-    "backup": ("{", "n"),
-    "point": ('"',),
-    jsonl.INCOMPLETE: ('"',),
-}
-"""The fields that are read from a saved preview, and the characters with which their JSON text may start."""
-_FIELDS_MAX = 1000
-"""An object with more members is no entry of a preview, whatever a filter has added."""
-_TEXT_BYTES_MAX = 4 << 20
-"""The limit for anything but an object or an array."""
-_SIDE_BYTES_MAX = 2 * jsonl.VALUE_BYTES_MAX + _TEXT_BYTES_MAX
-"""The limit for an object or an array, which has room for the largest value with its escapes."""
 _REFORMATTED_MAX = 32
 """A filter's escapes and spaces make a value at most this many times as long."""
 _REPEATS_MAX = 1000
 _NAMED_MAX = 5
 _SURROGATE = re.compile("[\ud800-\udfff]")
-
-
-class _Entry(NamedTuple):
-    line: int
-    store: str
-    key: str
-    etag: str | None
-    backup: bytes | None
-    """The JSON text of the backup's side, or None if the backup lacks the key."""
 
 
 class Selection:
@@ -69,7 +44,7 @@ class Selection:
         self._line = 0
         with pipes.spooling(name, owner) as self._spooled, self._refusing():
             for entry in self._read(file, stores, needs_point=needs_point):
-                pickle.dump(entry, self._spooled)
+                pickle.dump(entry._replace(point=None), self._spooled)
                 self._count += 1
                 self.stores.add(entry.store)
         if not self._count:
@@ -86,7 +61,7 @@ class Selection:
         count = 0
         with self._refusing(), output.step("checking the preview", total=self._count) as step:
             for _ in step.counting(range(self._count)):
-                entry: _Entry = pickle.load(self._spooled)  # noqa: S301 - this process has written it
+                entry: Entry = pickle.load(self._spooled)  # noqa: S301 - this process has written it
                 self._line = entry.line
                 part, saved = by_store[entry.store]
                 _check(entry, part, saved, can_delete=can_delete)
@@ -104,26 +79,24 @@ class Selection:
                 ' written: remove the lines with "backup":null of the keys to keep, and add --delete if any remain'
             )
 
-    def _read(self, file: IO[bytes], stores: Collection[str], *, needs_point: bool) -> Iterator[_Entry]:
-        text = _LimitedText(streams.open_text(file).stream)
-        stream = JsonStream(cast("IO[str]", text), _SIDE_BYTES_MAX)
+    def _read(self, file: IO[bytes], stores: Collection[str], *, needs_point: bool) -> Iterator[Entry]:
         previous = ("", "")
         repeats = 0
         with output.step("reading the preview") as step:
-            for _ in stream.records():
-                self._line = stream.line
-                fields = _read_fields(stream, text)
-                entry = _entry(self._line, fields)
+            for entry in read_entries(file, self._note_line):
                 if stores and entry.store not in stores:
                     raise ValueError(f"it is for store {entry.store!r:.80}, not {' or '.join(map(repr, stores))}")
                 if needs_point:
-                    self._note_point(fields.get("point"))
+                    self._note_point(entry.point)
                 repeats = repeats + 1 if (entry.store, entry.key) == previous else 0
                 if repeats > _REPEATS_MAX:
                     raise ValueError(f"key {entry.key!r:.80} is listed over {_REPEATS_MAX:,} times in a row")
                 previous = entry.store, entry.key
                 step.done += 1
                 yield entry
+
+    def _note_line(self, line: int) -> None:
+        self._line = line
 
     def _note_point(self, field: bytes | None) -> None:
         if field is None:
@@ -147,58 +120,7 @@ class Selection:
             ) from error
 
 
-class _LimitedText:
-    """A text stream that raises ValueError once it has given more than `allow` has permitted."""
-
-    def __init__(self, stream: IO[str]) -> None:
-        self._stream = stream
-        self._limit = _TEXT_BYTES_MAX
-        self._given = 0
-
-    def allow(self, limit: int) -> None:
-        self._limit = limit
-        self._given = 0
-
-    def read(self, size: int) -> str:
-        if self._given > self._limit:
-            raise ValueError(f"a field is longer than {output.size(self._limit)}, so it is no part of a preview")
-        chunk = self._stream.read(size)
-        self._given += len(chunk)
-        return chunk
-
-
-def _read_fields(stream: JsonStream, text: _LimitedText) -> dict[str, bytes]:
-    """Return the JSON text of the fields that `_entry` needs, or no fields if the value is certainly no entry.
-
-    An unrelated dump would take many times its size in memory if it were parsed.
-    """
-    if stream.peek() != "{":
-        return {}
-    fields = {}
-    for count, quoted in enumerate(stream.members()):
-        if count == _FIELDS_MAX:
-            return {}
-        text.allow(_SIDE_BYTES_MAX if stream.peek() in ("{", "[") else _TEXT_BYTES_MAX)
-        if stream.peek() in _FIELD_STARTS.get(name := quoted[1:-1], ()):
-            fields[name] = stream.value(is_record=True).encode(streams.VIEW)
-        else:
-            stream.skip()
-        text.allow(_TEXT_BYTES_MAX)
-    return fields
-
-
-def _entry(line: int, fields: dict[str, bytes]) -> _Entry:
-    if jsonl.INCOMPLETE in fields:
-        raise ValueError("the preview failed or was interrupted, so it may lack keys")
-    if not fields.keys() >= {"store", "key", "backup", "etag"}:
-        raise ValueError('an entry needs the fields "store", "key", "backup" and "etag" of a preview')
-    store, key, etag = (json.loads(fields[name].decode()) for name in ("store", "key", "etag"))
-    if etag is not None and parse_etag(etag) is None:
-        raise ValueError("its ETag is malformed")
-    return _Entry(line, store, key, etag, None if fields["backup"] == b"null" else fields["backup"])
-
-
-def _check(entry: _Entry, part: Part, saved: SortedPart, *, can_delete: bool) -> None:
+def _check(entry: Entry, part: Part, saved: SortedPart, *, can_delete: bool) -> None:
     key = entry.key
     if not part.selects(key):
         raise ValueError(f"key {key!r:.80} is not among those that --prefix and --match select")

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from kvclient import InvalidRequest
-from kvnode.tools.bulk.restore import selection
+from kvnode.tools.bulk.restore import preview_entries
 from kvnode.tools.bulk.restore.selection import Selection
 
 ENTRY = b'{"store":"orders","key":"a","backup":null,"etag":null}\n'
@@ -47,7 +47,7 @@ class Endless(io.RawIOBase):
     ],
 )
 def test_an_endless_input_is_refused_with_its_cause(monkeypatch, start, repeated, cause):
-    monkeypatch.setattr(selection, "_SIDE_BYTES_MAX", 5 << 20)
+    monkeypatch.setattr(preview_entries, "_SIDE_BYTES_MAX", 5 << 20)
     with pytest.raises(InvalidRequest, match=f"{cause}.*nothing was written"), ExitStack() as stack:
         Selection("-", io.BufferedReader(Endless(start, repeated)), stack)
 
