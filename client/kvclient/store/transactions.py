@@ -15,7 +15,7 @@ from kvclient.ops.requests.batch import unique_keys
 from kvclient.ops.transactions import txn_request
 from kvclient.ops.transactions.atomically import TxnRetryLoop, note_write, note_writes
 from kvclient.ops.transactions.handle import Transaction
-from kvclient.ops.transactions.transact import KeySteps
+from kvclient.ops.transactions.transact import STEP_ACTION, KeySteps
 from kvclient.ops.transactions.txn_lease import LeaseCondition
 from kvclient.ops.transactions.txn_steps import make_steps
 from kvclient.ops.updates import update
@@ -320,7 +320,7 @@ class TransactionCalls(KeyCalls[V]):
         steps = make_steps(operations, self._defaults.ttl_ms, self._defaults.plans.write.check)
         if len(steps) > 1 and self.type != "value":
             raise InvalidRequest(f"store {store!r} holds CRDTs and allows only one operation per key in a transaction")
-        if steps and steps[0][0] == PUT_KEEP_TTL and self.type != "value":
+        if steps and steps[0][STEP_ACTION] == PUT_KEEP_TTL and self.type != "value":
             self._require_values('ttl="keep"')
         return KeySteps(label, key, name, steps, self._present, self._defaults.plans.strong_w)
 

@@ -22,7 +22,6 @@ from msgspec.structs import astuple
 from kvclient.wire import codes
 from kvclient.wire.crdt import TAG_COUNTER
 from kvclient.wire.values import NO_VERSION, STAMP_BYTES, VERSION_BYTES, Version, stamp_unpack, version_timestamp_ms
-from kvclient.wire.write_flags import is_converted
 from kvnode.config import Limits
 from kvnode.core.health import WRITE_TRIPS
 from kvnode.core.model.hlc import is_plausible
@@ -52,7 +51,7 @@ from kvnode.server.coordinator.scheduling.backlog import Backlog
 from kvnode.server.coordinator.scheduling.ttl_gate import TtlGate
 from kvnode.server.coordinator.scheduling.window import WEIGHT_BYTES, AnyWrite, Windows
 from kvnode.server.coordinator.strong.rounds import Strong
-from kvnode.server.coordinator.strong.visibility import Visibility, must_await_commits
+from kvnode.server.coordinator.strong.visibility import Visibility, replicas_to_await
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
 from kvnode.server.coordinator.validation import BadField, Edits, SkewedRequest, check_operation_id, is_token_counter
 from kvnode.server.messages import Message
@@ -145,7 +144,10 @@ class KeyRequests:
     # -- reads
 
     def _get(self, request: Request, placement: Placement, get: m.Get) -> None:
-        """Read one key. A key that waits or is forwarded here must be omitted by `BatchReads` (R201)."""
+        """Read one key, strongly or from R replicas.
+
+        `get_many` has its own path, which must leave out each key that would wait or be forwarded here (R201).
+        """
         _number, name, strong, r, timeout_ms, explain = cast(_GetFields, _fields(get))
         key = placement.prefix + name
         request.is_read = True
@@ -218,6 +220,7 @@ class KeyRequests:
     # -- strong writes
 
     def _mutate(self, request: Request, placement: Placement, mutate: m.Mutate) -> None:
+        """Turn a strong write into an `Operation`, and queue that for its key's next round."""
         (
             _number, name, series, sequence, attempt, first_incomplete, issued_at_ms, deadline_ms, action, check, etag,
             content, ttl_ms, w,
@@ -249,12 +252,9 @@ class KeyRequests:
         key = placement.prefix + name
         callback: Callback = request.reply_result
         # A converted or default write stands for an eventual one, whose W must keep its meaning for readers (R243).
-        shown_by = max(w, placement.quorums.q2) if placement.quorums.n == 2 else w  # even a default W is N there
-        if is_converted(first_incomplete):
-            callback = partial(self._visibility.reply, request, key, placement, w)
-        elif shown_by > 1 and must_await_commits(placement, shown_by):
+        if shown_by := replicas_to_await(placement, w, first_incomplete):
             callback = partial(self._visibility.reply, request, key, placement, shown_by)
-        if self._contention.clients:
+        if self._contention.clients:  # as in `_read_strongly`
             callback = self._contention.advising(request.link, key, callback)
         if self._health.has_distant_quorum:  # a hedge would be no faster, and would preempt this node's round (R258)
             request.defer_hedge(self._health, WRITE_TRIPS * self._health.quorum_trip_s)
@@ -283,6 +283,7 @@ class KeyRequests:
         self._get_stamp(request, placement, message, message.w)
 
     def _write(self, request: Request, placement: Placement, message: m.Write) -> None:
+        """Pass an eventual put or delete to `Eventual`."""
         _number, name, w, timeout_ms, content, ttl_ms, token, stamp = cast(_WriteFields, _fields(message))
         if ttl_ms and not self._ttl_gate.admit(request, message, self.resume):
             return
@@ -337,6 +338,7 @@ class KeyRequests:
         self._strong.submit(placement.prefix + message.name, placement, operation)
 
     def _merge(self, request: Request, placement: Placement, merge: m.Merge) -> None:
+        """Pass an eventual change of a CRDT to `CrdtWrites`."""
         if merge.ttl_ms and not self._ttl_gate.admit(request, merge, self.resume):
             return
         if len(merge.content) > WEIGHED_BYTES and not self._has_place(request, merge):

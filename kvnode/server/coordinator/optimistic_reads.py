@@ -64,11 +64,18 @@ class OptimisticRead(KeyRpc):
         self.placement = placement
         self.body = body
         self.digest = b""
+        """The local replica's digest, with which the replies are compared."""
         self.needed = 0
-        self.asked = self.asked_first = self.replied = 0
-        """Bitmasks of replicas. `asked_first` leaves out the hedges."""
-        self.asked_s = self.until_s = 0.0
-        self.is_strong = self.is_optional = self.is_answered = False
+        self.asked = 0
+        self.asked_first = 0
+        self.replied = 0
+        """Bitmasks of replicas: all that were asked, those asked before a hedge, and those that have confirmed."""
+        self.asked_s = 0.0
+        self.until_s = 0.0
+        self.is_strong = False
+        self.is_optional = False
+        """Whether the key belongs to a `GetMany`, which omits it instead of falling back."""
+        self.is_answered = False
         self.successor: KeyRpc | None = None
         """Receives the remaining replies of a quorum read, once `read_fanout` has taken over."""
 
@@ -117,8 +124,10 @@ class OptimisticReads:
 
     # -- requests
 
-    def try_get(self, request: Request, key: bytes, placement: Placement, is_strong: bool, r: int, ms: int) -> bool:
-        """Begin a `Get` with a timeout of `ms`, or return False if it needs the general path."""
+    def try_get(
+        self, request: Request, key: bytes, placement: Placement, is_strong: bool, r: int, timeout_ms: int
+    ) -> bool:
+        """Begin a `Get`, or return False if it needs the general path."""
         registers = self._registers
         # Only the general path records an explanation, avoids a stalled disk (R186) and paces large loads (R192).
         may_be_large = registers.has_large_rows and registers.peek(key) is None
@@ -135,7 +144,7 @@ class OptimisticReads:
         if is_strong and self._strong.contention.clients:  # the key's queue would give this advice (R127)
             self._strong.contention.advise(request.link, key)
         read = OptimisticRead(self, request, key, placement, body)
-        return self.try_begin(read, register, is_strong, r, request.started_s + ms / 1000)
+        return self.try_begin(read, register, is_strong, r, request.started_s + timeout_ms / 1000)
 
     def local_body(self, register: CachedRegister) -> bytes | None:
         """Return the local value, unless a read must first recover it, await a transaction, or handle its expiry."""

@@ -25,7 +25,7 @@ from kvclient.ops.transactions.handle import Found, MakeSteps, Run, Transaction
 from kvclient.ops.transactions.reads import Reads
 from kvclient.ops.transactions.seat import Seat, Verdict
 from kvclient.ops.transactions.sharing import Sharing
-from kvclient.ops.transactions.transact import KeySteps
+from kvclient.ops.transactions.transact import STEP_ACTION, STEP_CHECK, KeySteps
 from kvclient.ops.transactions.txn_lease import LeaseCondition
 from kvclient.ops.transactions.unrun import refuse_unrun
 from kvclient.recording import TransactionObserver
@@ -289,14 +289,16 @@ class TxnRetryLoop:
         self._check_time_for_commit()
         left_s = self._reads.left_s()
         try:
-            with self._context.busy_keys.committing([part.name for part in parts if part.steps[0][0] != KEEP]):
+            with self._context.busy_keys.committing(
+                [part.name for part in parts if part.steps[0][STEP_ACTION] != KEEP]
+            ):
                 if self._lease is None:
                     written = await transact.run(self._context, self._seen, parts, left_s, since_s=self._began_s)
                 else:
                     written = await self._lease.run(parts, left_s, None, self._began_s)
         except EtagMismatch as lost:
             refused = next(part for part in parts if part.label == lost.key)
-            if refused.steps[0][1] == CHECK_PRESENT:
+            if refused.steps[0][STEP_CHECK] == CHECK_PRESENT:
                 with self._explaining_deadline():
                     if await self._reads.are_current(self._run):
                         raise  # another run would repeat the put of an absent key with `ttl="keep"`

@@ -19,7 +19,7 @@ from kvclient.item import Item
 from kvclient.net.routing.routing_table import Table
 from kvclient.ops.transactions.buffered import BufferedWrite
 from kvclient.ops.transactions.handle import Run, Touched, condition_for
-from kvclient.ops.transactions.transact import KeySteps
+from kvclient.ops.transactions.transact import STEP_CHECK, STEP_CONTENT, KeySteps
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import CHECK_NONE, CHECK_PRESENT, DELETE, KEEP, PUT, PUT_KEEP_TTL
 from kvclient.wire.values import (
@@ -115,7 +115,7 @@ class Batch:
                 size += len(name) + _STEP_BYTES
             if touched.part.steps:
                 replaced = self.last_write(name)
-                size += len(touched.part.steps[0][3]) - (len(replaced.content) if replaced else 0)
+                size += len(touched.part.steps[0][STEP_CONTENT]) - (len(replaced.content) if replaced else 0)
         return size
 
     def add(self, run: Run) -> dict[Any, BufferedWrite]:
@@ -181,7 +181,7 @@ class Batch:
 def _needs_key(touched: Touched) -> bool:
     """Return whether a run has put a key with `ttl="keep"`, and has no checked read that says whether it exists."""
     steps = touched.part.steps
-    return not touched.is_checked and bool(steps) and touched.sent.steps[0][1] == CHECK_PRESENT
+    return not touched.is_checked and bool(steps) and touched.sent.steps[0][STEP_CHECK] == CHECK_PRESENT
 
 
 def _expiry_ms(write: BufferedWrite, read: bytes | None, created_ms: int) -> int:

@@ -10,7 +10,7 @@ from kvclient.handle import Other, StoreHandle
 from kvclient.item import Item, V, item_from_body
 from kvclient.ops.requests.batch import each, unique_keys
 from kvclient.ops.transactions.buffered import BufferedWrite, NotStoredYet
-from kvclient.ops.transactions.transact import KeySteps, Step
+from kvclient.ops.transactions.transact import STEP_CONTENT, KeySteps, Step
 from kvclient.options import PutTtl
 from kvclient.transaction import Delete, Operation, Put
 from kvclient.wire.client_messages import (
@@ -67,7 +67,7 @@ class Touched:
     def item(self, run: Run) -> Item | None:
         """Return the item that the function sees: its own write if there is one, otherwise the value read."""
         if self.part.steps:
-            content = self.part.steps[0][3]
+            content = self.part.steps[0][STEP_CONTENT]
             return Item(self.part.key, NO_VERSION, content, expires_ms=0, created_ms=0) if content else None
         if self.buffered is not None:
             return self.buffered.item(run.need_commit)

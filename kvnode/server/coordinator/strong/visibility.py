@@ -10,6 +10,7 @@ R = 1 must find the write, so the coordinator sends the commit at once, and repl
 from __future__ import annotations
 
 from kvclient.wire.stores import MAJORITY
+from kvclient.wire.write_flags import is_converted
 from kvnode.core.marks import mark
 from kvnode.core.model.operation import APPLIED, Result
 from kvnode.core.read_quorum import must_include_strong_writes
@@ -33,9 +34,15 @@ def is_found_by_reads(placement: Placement, w: int) -> bool:
     return w <= 1 or must_include_strong_writes(voters, voters.quorums.n - w + 1, placement.store.w)
 
 
-def must_await_commits(placement: Placement, w: int) -> bool:
-    """Return whether a read with W + R > N could miss a strong write in a store with `w = "majority"` at first."""
-    return not is_found_by_reads(placement, w) and placement.store.w == MAJORITY
+def replicas_to_await(placement: Placement, w: int, first_incomplete: int) -> int:
+    """Return how many replicas must show a `Mutate` with these fields before its reply, or 0 if it need not wait."""
+    copies = max(w, placement.quorums.q2) if placement.quorums.n == 2 else w  # even a default W is N there
+    if copies <= 1:
+        return 0
+    if is_converted(first_incomplete):
+        return w
+    # In a store with a number for `w`, any other strong write stands for no quorum put.
+    return copies if not is_found_by_reads(placement, copies) and placement.store.w == MAJORITY else 0
 
 
 class Visibility:

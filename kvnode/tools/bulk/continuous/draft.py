@@ -63,7 +63,7 @@ class Draft:
         hashes = {name: layout.hash_of(record) for name, record in records.items()}
         with self._changing():
             stored = self._live(list(records)) if self._previous else []
-            unchanged = {name: slot for name, _, found, slot in stored if found == hashes[name]}
+            unchanged = {name: slot for name, _, hashed, slot in stored if hashed == hashes[name]}
             self._end([row for row in stored if row[0] not in unchanged])
             names = [name for name in records if name not in unchanged]
             ids = slots.store(self._db, [records[name] for name in names])
@@ -137,7 +137,7 @@ class Draft:
 
     def _add(self, rows: list[_Row]) -> None:
         if self.is_whole:
-            added = [(name[0], slot, name, found) for name, _, found, slot in rows]
+            added = [(name[0], slot, name, hashed) for name, _, hashed, slot in rows]
             self._db.executemany("INSERT INTO added VALUES (?, ?, ?, ?)", added)
         else:
             self._db.executemany("INSERT INTO live VALUES (?, ?, ?, ?)", rows)
@@ -178,4 +178,4 @@ class Draft:
         self._db.executemany("INSERT INTO past VALUES (?, ?, ?, ?, ?)", [(self._number, *row) for row in rows])
         self._db.executemany("DELETE FROM expiring WHERE slot = ?", [(slot,) for _, _, _, slot in rows])
         self._keys -= len(rows)
-        self._digest -= sum(found for _, _, found, _ in rows)
+        self._digest -= sum(hashed for _, _, hashed, _ in rows)

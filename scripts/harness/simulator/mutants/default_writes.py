@@ -7,6 +7,7 @@ from typing import Any
 
 from kvclient import consistency
 from kvclient.options import Options, StoreSettings
+from kvclient.wire.write_flags import is_converted
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Rpc
 from kvnode.server.coordinator import key_requests
@@ -26,7 +27,7 @@ def node_does_not_convert_a_majority_write(patch: Patcher) -> None:
 
 
 def majority_write_is_acknowledged_before_it_is_shown(patch: Patcher) -> None:
-    patch.setattr(key_requests, "must_await_commits", lambda *arguments: False)
+    patch.setattr(key_requests, "replicas_to_await", lambda placement, w, first: w if is_converted(first) else 0)
 
 
 def shown_commit_is_not_synced(patch: Patcher) -> None:
