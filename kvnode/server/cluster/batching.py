@@ -44,6 +44,7 @@ _ITEMS_MAX: Final[int] = m.BATCH_ITEMS_MAX
 _SLOT_BITS: Final = 8
 """A batch and its items take `2 ** _SLOT_BITS` consecutive request numbers."""
 _SLOT_MASK: Final = 255
+assert _ITEMS_MAX <= _SLOT_MASK, "each item needs a request number within the slot of its batch"
 
 Item = tuple[bytes, ...]
 """One entry of a batch of prepares, accepts or reads: the key, followed by that request's other fields."""
@@ -177,6 +178,7 @@ class Batcher(EventClock):
 
     def release(self) -> None:
         """Undo one `hold`. The outermost call sends the collected requests."""
+        assert self._holds > 0
         try:
             # The local replica can reply during the flush, and its reply can cause further requests.
             while self._holds == 1 and self._unsent:

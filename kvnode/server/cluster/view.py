@@ -225,8 +225,9 @@ class View:
     def use_own_stores(self, tables: Tables) -> None:
         """Use the store settings `tables` until the cluster agrees on shared settings.
 
-        `tables` comes from this node's own cluster file. Call this only while `is_active` is true.
+        `tables` comes from this node's own cluster file.
         """
+        assert self.is_active
         self.store_tables = tables
         self.adopt(self.membership)
 

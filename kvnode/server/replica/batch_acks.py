@@ -64,6 +64,7 @@ class BatchAcks:
 
     def close(self) -> None:
         """Mark all requests of the batch as handled, and send the reply now unless it still waits for disk writes."""
+        assert not self._is_closed, "the batch would get a second reply"
         self._is_closed = True
         self._reply_if_durable()
 

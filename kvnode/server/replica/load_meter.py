@@ -78,7 +78,8 @@ class LoadMeter:
             self._empty(fill, self._bytes)
 
     def when_free(self, resume: Callable[[], None]) -> None:
-        """Call `resume` once the meter, which must be full, has room. A caller has at most one callback waiting."""
+        """Call `resume` once the meter has room. A caller has at most one callback waiting."""
+        assert self.is_full, "only the end of a full meter calls back"
         self._waiting.append(resume)
 
     def tick(self, now_s: float) -> None:

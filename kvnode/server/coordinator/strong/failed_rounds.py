@@ -33,6 +33,7 @@ from kvnode.server.coordinator.strong.key_queue import (
     KeyQueue,
     Pause,
     Setback,
+    State,
     fail,
 )
 from kvnode.server.replica.register_cache import Registers
@@ -74,6 +75,7 @@ class FailedRounds:
 
         If no retry can succeed, fail the batch instead. `round_s` is the usual duration of a round.
         """
+        assert queue.state is State.VOTING, queue.state
         queue.seen = max(queue.seen, round_.seen)
         queue.attempts += 1
         self.retried += 1

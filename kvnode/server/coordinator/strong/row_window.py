@@ -79,7 +79,8 @@ class RowWindow:
         return self._bytes_max * min(work, STEP_BYTES_MAX) // (_CRDT_ROUNDS_MAX * STEP_BYTES_MAX)
 
     def enter(self, key: bytes, size_bytes: int) -> bool:
-        """Give a place to `key`, which must not have one. Return False if it must wait."""
+        """Give a place to `key`. Return False if it must wait."""
+        assert key not in self._held, "the bytes of its first place would never be freed"
         if self._free_bytes <= 0 or (self._waiting and key != self._next):
             return False
         self._free_bytes -= size_bytes

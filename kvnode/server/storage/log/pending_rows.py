@@ -87,6 +87,7 @@ class PendingRows:
 
     def update(self, rows: Rows) -> None:
         """Add or replace rows."""
+        assert not self._dropped, "a new key could sort among those that have been taken out"
         if self._snapshots:
             self._detach()
         self.rows.update(rows)
