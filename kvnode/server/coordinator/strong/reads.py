@@ -163,7 +163,7 @@ class StrongReads:
         else:
             reading.started_s = now_s
             self.watch(rpc, now_s)
-        rpc.end()  # no deadline: `rounds` ends the read when its last operation expires
+        rpc.end()  # no deadline: `deadlines` ends the read when its last operation expires
         count = len(reading.placement.others) if reading.is_second else reading.needed - 1
         if self._query(reading, count) + 1 < reading.needed:
             return codes.QUORUM_UNREACHABLE
