@@ -14,7 +14,7 @@ def test_without_a_majority_a_write_succeeds_only_with_one_copy(site):
     assert site.fails(site.kv.put("k", 1)).outcome == "not applied"
     site.run(site.kv.put("k", 2, w=1))
     site.run(site.kv.store("cache").put("k", 3))
-    assert [site.run(store.get("k")).value for store in (site.kv, site.kv.store("cache"))] == [2, 3]
+    assert [site.run(store.get("k", r=1)).value for store in (site.kv, site.kv.store("cache"))] == [2, 3]
     site.start("n2", "n3")
 
 

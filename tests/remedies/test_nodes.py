@@ -198,10 +198,11 @@ def test_a_change_finishes_when_the_node_that_it_waits_for_is_back(site):
 
 @pytest.mark.remedy("cannot be purged until")
 def test_a_purge_continues_when_the_replica_is_back(site):
-    site.up()
+    site.up("[stores.default]\ngc_grace = 60")
     site.stop("n2")
     for number in range(8):
         site.run(site.kv.delete(f"k{number}"))
+    site.wait(60)  # only a tombstone whose grace period is over waits for the replica
     site.reports()
     site.start("n2")
 
