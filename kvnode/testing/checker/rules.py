@@ -1,4 +1,4 @@
-"""The manual's table of guarantees (docs/explanation/consistency.md), as rules about the order of calls on one key.
+"""The promises of each level (docs/explanation/consistency.md), as rules about the order of calls on one key.
 
 An *access* is the read or the write that a call makes; a condition, `incr`, `pop` or `update` makes both. A history is
 correct if its accesses have one order that obeys `RULES`. A write whose outcome is unknown takes effect once or never.
