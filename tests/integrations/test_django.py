@@ -17,7 +17,6 @@ import kvclient.sync
 pytestmark = pytest.mark.extras
 
 PAGE = ROOT / "docs/how-to/use-django.md"
-REFERENCE = ROOT / "docs/reference/integrations.md"
 
 
 @pytest.fixture
@@ -106,6 +105,6 @@ def test_the_page_lists_exactly_the_methods_that_only_django_redis_has(cache: An
     from django_redis.cache import RedisCache
 
     missing = {name for name in vars(RedisCache) if not name.startswith("_") and not hasattr(cache, name)}
-    section = REFERENCE.read_text().partition("## Methods of django-redis")[2].partition("\n## ")[0]
+    section = PAGE.read_text().partition("## Methods of django-redis")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (`.*?) \|", section, re.MULTILINE)
     assert set(re.findall(r"`(\w+)`", " ".join(rows))) == missing

@@ -36,7 +36,7 @@ def table(page: str, title: str) -> dict[str, list[str]]:
 
 
 ROWS = table("how-to/migrate-from-redis-or-etcd.md", "Redis commands")
-ROWS |= table("reference/integrations.md", "Methods of django-redis")
+ROWS |= table("how-to/use-django.md", "Methods of django-redis")
 COVERED: set[str] = set()
 
 
