@@ -1,7 +1,8 @@
 """Joins the nodes' samples of keys into the busiest keys, prefixes and hash tags of a period (R296).
 
 A sample of "tenant/7/cart" counts for that key, and for the prefixes "tenant/7/", "tenant/" and "", which is the whole
-store. docs/reference/top.md describes the fields of the report.
+store. A node samples up to 100 requests a second, so a share is accurate to a few percentage points.
+docs/development/formats.md lists the fields of the report.
 """
 
 from __future__ import annotations

@@ -6,7 +6,10 @@ kind with the most load, and then the narrowest key or prefix that has over a th
 
 A program's many short-lived processes, such as those of a cron job, become one row too, or each would look like noise.
 
-docs/reference/top.md describes the fields of the report.
+A *call* is a request to a node, so a retry, a hedge, a watch's poll and each page of a scan count once each. An error
+counts even if a retry has succeeded. Calls, bytes, errors and conflicts are exact. The *load* is an estimate: 1 for
+each call and each KiB, and for a page of a scan, 10 more and 1 for every four keys. A call is slow from 10 ms on the
+node, and large from 16 KiB. docs/development/formats.md lists the fields of the report.
 """
 
 from __future__ import annotations
