@@ -73,9 +73,9 @@ def markdown(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in (headers, ["---"] * len(headers), *rows))
 
 
-def write_into(page: Path, script: str, text: str, option: str = "--page") -> None:
-    """Replace the text between the marker comments for `script` and its `option` in a Markdown page."""
-    begin, end = f"<!-- scripts/{script} {option} writes this: -->", "<!-- until here -->"
+def write_into(page: Path, script: str, text: str) -> None:
+    """Replace the text between the marker comments for `script` in a Markdown page."""
+    begin, end = f"<!-- scripts/{script} --page writes this: -->", "<!-- until here -->"
     above, begun, rest = page.read_text(encoding="utf-8").partition(begin)
     _, ended, below = rest.partition(end)
     if not begun or not ended:

@@ -17,7 +17,7 @@ which half of the calls write, need a long `--write-seconds` to include deferred
     scripts/compare.py --ycsb A E --only kvnode-eventual postgres
     scripts/compare.py --many-keys list-10 txn-3
     scripts/compare.py --json > figures.json
-    scripts/compare.py --figures figures.json --svg docs/pictures/comparison.svg --page docs/explanation/performance.md
+    scripts/compare.py --figures figures.json --svg docs/pictures/comparison.svg --page docs/development/benchmarks.md
 """
 
 from __future__ import annotations
@@ -68,7 +68,6 @@ OPTIONS = options(
     ycsb=some_of(ycsb.WORKLOADS) | {"nargs": "*", "default": None},
     records=number(100_000, "number of records, with --ycsb"),
     write_seconds=number(None, "seconds for the workloads A and F of --ycsb (default: --seconds)", least=0.5),
-    summary=path("write the medians of --ycsb into a Markdown page, between its markers"),
     figures=saved("load saved --json output instead of measuring"),
     svg=path("write a bar chart as SVG"),
 )
@@ -77,7 +76,7 @@ _STORES: Mapping[str, Mapping[str, object]] = {"": PEERS, "many_keys": many_keys
 _OWN_OPTIONS = {
     "": {"svg", "concurrency", "keys", "value_bytes"},
     "many_keys": {"many_keys", "nodes", "partitions", "keys", "value_bytes"},
-    "ycsb": {"ycsb", "records", "write_seconds", "summary", "concurrency"},
+    "ycsb": {"ycsb", "records", "write_seconds", "concurrency"},
 }
 """The options of each suite, apart from those that all have."""
 Turn = Callable[[], Awaitable[dict[str, float]]]
@@ -259,27 +258,22 @@ def many_keys_table(figures: Mapping[str, Any]) -> tuple[tuple[str, ...], list[t
     return ("workload", "in flight", *titles, "kvnode / etcd"), lines
 
 
-def ycsb_table(figures: Mapping[str, Any], *, is_summary: bool) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
-    """Return the headers and rows for `--ycsb`. A summary has neither ranges nor the clients' versions."""
-
-    def cell(rounds: Sequence[float]) -> str:
-        return spread([statistics.median(rounds)] if is_summary and rounds else rounds)
-
+def ycsb_table(figures: Mapping[str, Any]) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
+    """Return the headers and rows for `--ycsb`."""
     stores = list(figures["stores"].values())
     workloads = [name for name in stores[0]["rounds"] if name in ycsb.WORKLOADS]
     lines = []
     for store in stores:
-        versions = store["versions"].partition(",")[0] if is_summary else store["versions"]
-        rates = [cell(store["rounds"][name]) for name in workloads]
-        latencies = " / ".join(cell(store["rounds"][name]) for name in ycsb.LATENCIES)
-        lines.append((f"{store['title']} ({versions})", *rates, latencies, store["put"]))
+        rates = [spread(store["rounds"][name]) for name in workloads]
+        latencies = " / ".join(spread(store["rounds"][name]) for name in ycsb.LATENCIES)
+        lines.append((f"{store['title']} ({store['versions']})", *rates, latencies, store["put"]))
     titles = [f"{name}: {ycsb.WORKLOADS[name].title}" for name in workloads]
     return ("calls/s", *titles, "one caller's read / write, ms", "an acknowledged write is"), lines
 
 
 def _tables(figures: Mapping[str, Any]) -> list[tuple[tuple[str, ...], list[tuple[str, ...]]]]:
     if "ycsb" in figures:
-        return [ycsb_table(figures, is_summary=False)]
+        return [ycsb_table(figures)]
     return [many_keys_table(figures)] if "many_keys" in figures else tables(rows(figures["stores"]))
 
 
@@ -353,7 +347,5 @@ def run(arguments: argparse.Namespace) -> Report:
         arguments.svg.write_text(chart.draw(figures["stores"], conditions(figures)), encoding="utf-8")
     if arguments.page:
         write_into(arguments.page, f"compare.py {_flag(suite)}" if suite else "compare.py", as_markdown(figures))
-    if arguments.summary:
-        write_into(arguments.summary, "compare.py --ycsb", markdown(*ycsb_table(figures, is_summary=True)), "--summary")
     first, *others = _tables(figures)
     return Report(figures, *first, [f"\n{output.table(*table)}" for table in others])

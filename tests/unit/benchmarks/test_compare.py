@@ -51,11 +51,11 @@ def test_calls_on_many_keys_have_a_ratio_where_both_stores_have_figures() -> Non
     assert "| a page of 20 from 10,000 keys | 16 | 500 | - | - |" in text
 
 
-def test_the_summary_of_ycsb_has_the_version_of_the_server_and_the_latencies() -> None:
+def test_the_table_of_ycsb_has_the_versions_and_the_latencies() -> None:
     latencies = {"get_ms": [0.1, 0.2, 0.9], "put_ms": [1.5]}
     etcd = store("etcd") | {"versions": "3.7.4, aetcd 1.0.0", "rounds": {"C": [30.0, 20.0, 90.0], **latencies}}
-    _, lines = compare.ycsb_table({"stores": {"etcd": etcd}}, is_summary=True)
-    assert lines == [("etcd (3.7.4)", "30", "0.20 / 1.50", "synced on 2 of 3")]
+    _, lines = compare.ycsb_table({"stores": {"etcd": etcd}})
+    assert lines == [("etcd (3.7.4, aetcd 1.0.0)", "30 (20-90)", "0.20 (0.10-0.90) / 1.50", "synced on 2 of 3")]
 
 
 def test_bars_are_proportional_to_medians_and_titles_are_escaped() -> None:
