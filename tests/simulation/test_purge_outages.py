@@ -87,18 +87,26 @@ async def test_a_hint_outlasts_a_partition_of_minutes_while_sessions_expire(worl
 
 
 def with_spare() -> SimWorld:
-    world = SimWorld(1, config(3), spares=1)
+    world = SimWorld(1, config(3, Limits(hint_age_s=30)), spares=1)
     for index in range(3):
         world.start(index)
     world.run(world.serving())
     return world
 
 
+@pytest.mark.parametrize("returns_briefly", [False, True])
 @inside(with_spare)
-async def test_a_replica_that_has_lost_keys_during_a_partition_hands_their_writes_over(world: SimWorld) -> None:
+async def test_a_replica_that_has_lost_keys_during_a_partition_hands_their_writes_over(
+    world: SimWorld, returns_briefly: bool
+) -> None:
     first, lone, keys = world.hosts[0], world.hosts[2], "abcdefghijkl"
     await write_alone(world, lone, *keys, w=1)
     await asyncio.sleep(170)
+    if returns_briefly:  # all nodes are connected and no hint is left, but anti-entropy has not run (decision 0024)
+        set_cut(world, lone, is_cut=False)
+        await asyncio.sleep(0.3)
+        set_cut(world, lone, is_cut=True)
+        await asyncio.sleep(10)
     world.start(3)
     await asyncio.sleep(3)
     await send(world, first, m.ChangeMembership(0, "join", world.hosts[3].name, "", 0, b""))
@@ -107,6 +115,31 @@ async def test_a_replica_that_has_lost_keys_during_a_partition_hands_their_write
     set_cut(world, lone, is_cut=False)
     await asyncio.sleep(30)
     assert [await read(world, key) for key in keys] == ["alone"] * len(keys)
+
+
+@inside(lambda: serving(config()))
+async def test_a_node_that_was_removed_during_a_partition_delivers_its_writes_minutes_later(world: SimWorld) -> None:
+    # Meanwhile every node of the new ring responds, and none of them knows of the write (decision 0024).
+    lone, first, _ = owners(world, "k")
+    await write_alone(world, lone, "k", w=1)
+    await send(world, first, m.ChangeMembership(0, "leave", lone.name, "", m.CHANGE_DEAD, b""))
+    await until(lambda: first.node.view.membership.member(lone.name) is None)
+    await world.run_client_at(first, "web", lambda kv: kv.put_many(dict.fromkeys("abcdefgh", 1), ttl=70))
+    await asyncio.sleep(120)
+    set_cut(world, lone, is_cut=False)
+    await asyncio.sleep(20)
+    assert await read(world, "k") == "alone"
+
+
+@inside(lambda: serving(config()))
+async def test_a_hint_outlasts_a_change_to_strong_only(world: SimWorld) -> None:
+    await write_alone(world, lone := outsider(world, "k"), "k")
+    tables = store_tables.to_tables(config(mix="strong-only").stores)
+    await send(world, first := owners(world, "k")[0], store_settings.message(m.SET_STORES, tables))
+    await asyncio.sleep(90)
+    set_cut(world, lone, is_cut=False)
+    await asyncio.sleep(20)
+    assert (first.node.view.stores["default"].mix, await read(world, "k")) == ("strong-only", "alone")
 
 
 @inside(lambda: serving(config()))
