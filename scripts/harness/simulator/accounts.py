@@ -17,7 +17,7 @@ RETURNED: Final[dict[str, str]] = {
     # background work
     "Purge": "_due _busy _blocked _rounds _rounds_bytes _is_armed",
     "PurgeBatches": "running refusals",
-    "Reminders": "_rebuilt_after _needs_rebuild _pruned _cleaned added",
+    "Reminders": "_rebuilt_after _needs_rebuild _pruned _cleaned caused_checks",
     "DueIndex": "_added added_count _removing",
     "LateCommits": "_unwritten",
     "_Walk": "current",

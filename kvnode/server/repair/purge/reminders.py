@@ -39,8 +39,16 @@ class Reminders:
     """Adds the keys that this node purges to its due index."""
 
     def __init__(
-        self, peers: Peers, engine: Engine, index: DueIndex, late_commits: LateCommits, walker: RowWalker, clock: Clock
+        self,
+        peers: Peers,
+        engine: Engine,
+        index: DueIndex,
+        late_commits: LateCommits,
+        walker: RowWalker,
+        clock: Clock,
+        busy: set[bytes],
     ) -> None:
+        """`busy` is the scheduler's set of the keys that are in a batch or a round."""
         self._peers = peers
         self._view = peers.view
         self._engine = engine
@@ -48,10 +56,11 @@ class Reminders:
         self._late_commits = late_commits
         self._walker = walker
         self._clock = clock
+        self._busy = busy
         self.lag_ms = _LAG_MS + self._view.max_offset_ms
         """The age of a batch's ballot. Every replica's majority time has reached it, and puts are newer (R272)."""
-        self.added = 0
-        """The entries that changes of rows have needed."""
+        self.caused_checks = 0
+        """How many checks the latest writes will need. The scheduler turns them into tokens (R230)."""
         self._roles = (self._view.epoch, -1)
         """The epoch, and the bitmask of the nodes that are preferred as purgers."""
         self._led: set[tuple[bytes, int]] = set()
@@ -98,15 +107,22 @@ class Reminders:
         if dies_ms == NEVER_MS or (after.settled and not after.overlay):
             return
         placement = self._view.of_key(key)
-        if self.is_purger(placement):
-            now_ms = self._clock.wall_ms()
-            if now_ms < dead_ms(before) <= dies_ms:  # a renewal, which the check of the former expiry finds
-                return
-            before_ms = self.due_ms(placement.store, before)
-            after_ms = self.due_ms(placement.store, after)
-            # An overdue key may have left the index, to wait for a replica.
-            if (after_ms < before_ms or before_ms <= now_ms) and self.remind(key, after_ms, now_ms):
-                self.added += 1
+        if not self.is_purger(placement):
+            return
+        now_ms = self._clock.wall_ms()
+        died_ms = dead_ms(before)
+        if now_ms < died_ms <= dies_ms:  # a renewal, which the check of the former expiry finds
+            if died_ms < dies_ms:
+                self.caused_checks += 1
+            return
+        before_ms = self.due_ms(placement.store, before)
+        after_ms = self.due_ms(placement.store, after)
+        if after_ms < before_ms or before_ms <= now_ms:  # an overdue key may have left the index, to wait for a replica
+            self.remind(key, after_ms, now_ms)
+        # If the purge's own rounds earned tokens, each would pay for the next, and a mass expiry would run unpaced.
+        if after_ms != before_ms and key not in self._busy:
+            needs_round = after_ms == dies_ms
+            self.caused_checks += 2 if needs_round else 1
 
     @property
     def is_incomplete(self) -> bool:

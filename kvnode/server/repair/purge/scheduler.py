@@ -7,7 +7,7 @@
     anything else that is due                     gets a round on a quorum, and returns to the index
 
 The pace is a token bucket (R230). While the node has clients, each check of a key takes a token. Tokens come at a fixed
-rate, which spreads a mass expiry over time, and with each entry that a write adds, so that the purge keeps up with
+rate, which spreads a mass expiry over time, and with each check that a write causes, so that the purge keeps up with
 the writers. The later the purge is, the more batches and rounds run at once.
 """
 
@@ -46,7 +46,13 @@ _WIDTH_MAX: Final = 16
 _BYTES_MAX: Final = 1 << 20
 """The size of the rows in one pass, and of those in running rounds, in which each replica sends its value."""
 _TOKENS_PER_S: Final = 1500
-_TOKENS_PER_ENTRY: Final = 1.5
+_TOKENS_PER_CHECK: Final = 1.5
+_SAVED_PER_ROUND: Final = 8
+"""While the purge is paced, it runs one round at once for this many unspent tokens.
+
+A tick's rounds then follow each other in small groups, between which the clients' calls are served. If the groups are
+too small for the pace, tokens are left over, and the groups grow.
+"""
 _RETRY_MS: Final = 3000
 _REST_S: Final = 0.25
 """The pause after a batch that has removed nothing, so that a replica that refuses all keys is not asked in a loop."""
@@ -93,14 +99,14 @@ class Purge:
         self._share = max(1, limits.purge_keys_max // 4)
         """The limit on each of these: added keys, remembered keys, taken keys, and keys in batches or rounds."""
         self.index = DueIndex(engine, incarnation, self._share)
-        self.reminders = Reminders(rpcs.peers, engine, self.index, registers.late_commits, walker, clock)
+        self._busy: set[bytes] = set()
+        """The keys that are in a batch or a round."""
+        self.reminders = Reminders(rpcs.peers, engine, self.index, registers.late_commits, walker, clock, self._busy)
         self._batches = PurgeBatches(rpcs, ceiling, clock, self._on_batch)
         self._due: list[bytes] = []
         """The keys that have been taken from the index, and are not checked yet. The last one comes first."""
         self._taken_ms = 0
         """The time of the earliest entry that those keys came from. No entry before it is left."""
-        self._busy: set[bytes] = set()
-        """The keys that are in a batch or a round."""
         self._blocked: dict[tuple[bytes, int], _Blocked] = {}
         self._rounds = self._rounds_bytes = 0
         self._tokens = 0.0
@@ -175,11 +181,11 @@ class Purge:
         self.reminders.tick(now_s)
         self._batches.tick(now_s)
         self._unblock(now_s)
-        earned = _TOKENS_PER_S * (now_s - self._ticked_s) + _TOKENS_PER_ENTRY * self.reminders.added
+        earned = _TOKENS_PER_S * (now_s - self._ticked_s) + _TOKENS_PER_CHECK * self.reminders.caused_checks
         # Tokens that are saved while nothing is due would let a mass expiry begin at full speed.
-        saved_max = _WIDTH_MAX * _BATCH_KEYS if self._due or self._busy else _BATCH_KEYS
+        saved_max = _WIDTH_MAX * _ROUNDS * _SAVED_PER_ROUND if self._due or self._busy else 0
         self._tokens = min(self._tokens + earned, max(earned, float(saved_max)))
-        self.reminders.added = 0
+        self.reminders.caused_checks = 0
         self._ticked_s = now_s
         self._go_on()
 
@@ -207,10 +213,13 @@ class Purge:
         is_resting = self._clock.monotonic_s() < self._rests_until_s
         if is_resting or len(self._batches.running) >= width:
             return
-        is_paced = not self._budget.is_idle and self._engine.writable
-        count = min(_BATCH_KEYS, self._share - len(self._busy), int(self._tokens) if is_paced else _BATCH_KEYS)
+        count = min(_BATCH_KEYS, self._share - len(self._busy))
+        rounds_max = width * _ROUNDS
+        if not self._budget.is_idle and self._engine.writable:
+            count = min(count, int(self._tokens))
+            rounds_max = min(rounds_max, 1 + int(self._tokens) // _SAVED_PER_ROUND)
         with self._rpcs.batcher:  # the rounds share their messages (R97)
-            checked = self._check_some(count, width * _ROUNDS, now_ms)
+            checked = self._check_some(count, rounds_max, now_ms)
         self._tokens = max(0.0, self._tokens - checked)
         if checked and not self._registers.loads.is_full:
             self._go_on_soon()
@@ -250,7 +259,7 @@ class Purge:
         if due_ms == NEVER_MS or not (key_state.settled or reminders.is_purger(placement)):
             return False
         if due_ms > now_ms:
-            reminders.added += reminders.remind(key, due_ms, now_ms)
+            reminders.remind(key, due_ms, now_ms)
         elif key_state.accepted_ballot:  # a round would preempt a write in progress, and the resolver decides others
             mark("purge-finds-proposal")
             reminders.remind(key, now_ms + _RETRY_MS // 3, now_ms)

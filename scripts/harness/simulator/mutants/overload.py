@@ -27,7 +27,7 @@ def windows_admit_everything(patch: Patcher) -> None:
 
 def writes_do_not_speed_up_the_purge(patch: Patcher) -> None:
     """R230. tests/unit/server/repair/purge/test_pace.py catches this one."""
-    patch.setattr("kvnode.server.repair.purge.scheduler._TOKENS_PER_ENTRY", 0)
+    patch.setattr("kvnode.server.repair.purge.scheduler._TOKENS_PER_CHECK", 0)
 
 
 def values_in_flight_have_no_limit(patch: Patcher) -> None:
