@@ -62,11 +62,11 @@ def test_compare_reports_every_measurement_of_a_store() -> None:
 
 
 @pytest.mark.slow
-def test_compare_runs_ycsb_and_writes_its_summary(tmp_path: Path) -> None:
+def test_compare_runs_ycsb_and_writes_its_table(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
-    page.write_text("<!-- scripts/compare.py --ycsb --summary writes this: -->\n<!-- until here -->\n")
-    small = ["--rounds", "1", "--seconds", "0.5", "--records", "200", "--concurrency", "4", "--summary", page]
+    page.write_text("<!-- scripts/compare.py --ycsb --page writes this: -->\n<!-- until here -->\n")
+    small = ["--rounds", "1", "--seconds", "0.5", "--records", "200", "--concurrency", "4", "--page", page]
     command = [sys.executable, SCRIPTS / "compare.py", "--ycsb", "A", "E", "F", "--only", "kvnode-w1", *small]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert re.search(r"\| kvnode, w = 1 \(.*\)( \| [\d,.]+){4} / [\d,.]+ \| synced on 1 of 3", page.read_text())
+    assert re.search(r"\| kvnode, w = 1 \(.*\)( \| [\d,.]+.*?){4} / [\d,.]+.* \| synced on 1 of 3", page.read_text())
