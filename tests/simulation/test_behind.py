@@ -111,6 +111,22 @@ async def test_a_node_stays_behind_while_only_full_nodes_have_its_writes(world: 
     await until(lambda: not cause(first))
 
 
+@pytest.mark.patches
+@inside(lambda: serving(replace(PLAIN, limits=Limits(hint_bytes_max=0))))
+async def test_a_node_catches_up_although_ring_changes_have_cancelled_its_sessions(world: SimWorld) -> None:
+    await fill(last := world.hosts[-1])  # its name sorts last, so it initiates no regular session
+    await write(world, "new")
+    last.disk.is_full = False
+    await until(lambda: cause(last) == CATCHING_UP)
+    await asyncio.sleep(0.5)
+    anti_entropy = last.node.background.anti_entropy
+    with patch.object(anti_entropy, "_shared", return_value=[]):  # a ring in which it shares nothing with its peers
+        anti_entropy.on_epoch()
+    anti_entropy.on_epoch()
+    await until(lambda: not cause(last), 10)
+    assert live_keys(last) == len(KEYS)
+
+
 async def a_node_that_kept_its_quorum_learns_of_its_backlog(world: SimWorld) -> None:
     late, holder, _ = world.hosts
     wire = world.network.wire(holder.name, late.name)

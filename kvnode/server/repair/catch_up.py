@@ -307,6 +307,7 @@ class CatchUp:
             can_compare = can_compare and 2 * len([at for at in others if rows[at].degraded == DISK_FULL]) > len(others)
             progress.since_s = now_s
         if can_compare and is_comparing and now_s < progress.since_s + COMPARISON_S_MAX:
+            self._anti_entropy.ensure_scheduled(index)  # a change of the ring may have cancelled the session
             progress.progress_s = now_s
             return True
         return progress.least > 0 and now_s <= progress.progress_s + self._reconnection_s
