@@ -1,7 +1,8 @@
-"""Note which rows change between a follower's snapshots, so that it need not read the others (R263).
+"""Note which rows change between the snapshots of a continuous backup, so that it need not read the others (R263).
 
-This is changed block tracking, for rows. A follower labels each snapshot with a *mark*, and names the mark of the last
-snapshot that it has stored. If it has stored 1 and failed to store 2, then snapshot 3 lists the changes since 1.
+This is changed block tracking, for rows. The *follower*, `kvnode backup --follow`, labels each snapshot with a number,
+its *mark*, and names the mark of the last snapshot that it has stored. If it has stored 1 and failed to store 2, then
+snapshot 3 lists the changes since 1.
 
 The list may have keys that have not changed, but it lacks none that has. Where that is not certain, there is no list.
 Nothing here is durable, and a node without a follower notes nothing.
@@ -109,8 +110,10 @@ class ChangedRows[Follower]:
 
 def _row_keys(group: Group) -> list[bytes]:
     """Return the keys whose state `group` writes or removes. A delta changes the state without the row (R95)."""
-    return [
-        key if key < row_codec.META_PREFIX else row_delta.key_of(row_codec.meta_name(key))
-        for key in group.rows
-        if key < row_codec.META_PREFIX or key.startswith(_DELTA_PREFIX)
-    ]
+    keys: list[bytes] = []
+    for key in group.rows:
+        if key < row_codec.META_PREFIX:
+            keys.append(key)
+        elif key.startswith(_DELTA_PREFIX):
+            keys.append(row_delta.key_of(row_codec.meta_name(key)))
+    return keys

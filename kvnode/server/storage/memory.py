@@ -24,9 +24,7 @@ from kvnode.server.storage.snapshot import Snapshot
 
 
 class MemoryDisk:
-    """A simulated disk that outlives its engine: sorted rows, and an undo log for the groups that are
-    not yet synced.
-    """
+    """A simulated disk that outlives its engine: sorted rows, and an undo log for the unsynced groups."""
 
     def __init__(self) -> None:
         self.rows: dict[bytes, bytes] = {}
@@ -43,7 +41,8 @@ class MemoryDisk:
         """Return the sorted entries of the name index, which is built on first use."""
         if self._indexed is not self.keys:
             intact = [(key, row_codec.intact_or_empty(key, self.rows[key])) for key in self.keys]
-            self.headers = dict(name_codec.changes(intact, 0)[0])
+            written, _ = name_codec.changes(intact, headers_from_bytes=0)
+            self.headers = dict(written)
             self._entries = list(self.headers)
             self._indexed = self.keys
         return self._entries
@@ -80,7 +79,9 @@ class MemoryDisk:
 
     def _index(self, key: bytes, row: bytes | None) -> None:
         # A simulated power failure can put a damaged row back.
-        written, removed = name_codec.changes([(key, row and row_codec.intact_or_empty(key, row))], 0)
+        written, removed = name_codec.changes(
+            [(key, row and row_codec.intact_or_empty(key, row))], headers_from_bytes=0
+        )
         for entry, header in written:
             if entry not in self.headers:
                 insort(self._entries, entry)

@@ -1,15 +1,19 @@
 """Tracks whether the name index of a database is complete, and builds it if it is not (R198, R199).
 
-`Database.write` keeps the index in step with the rows, but earlier releases do not. The index's *state* therefore
-records who wrote last:
+The *name index* lists the rows by name instead of by partition, for listings (`name_codec`). `Database.write` keeps it
+in step with the rows, but releases up to 0.9 do not. The database therefore stores the index's *state*, from which a
+start can tell whether such a release has written since:
 
     state    cycle 8 | sequence 8 | cursor
 
-Every start of releases 0.3 to 0.9 raises the log's cycle. Releases 0.1 and 0.2 can open only a closed database, whose
-state has its last sequence number; in an open one, that field is 0.
+- `cycle` is that of the write-ahead log. Every start of releases 0.3 to 0.9 raises the log's cycle beyond it.
+- `sequence` is the database's count of writes when it was closed, or 0 while it is open. Releases 0.1 and 0.2 can open
+  only a closed database, and their writes raise that count.
+- `cursor` is the database key at which a build continues. It is written in the same batch as the entries, so a build
+  resumes after a crash.
 
-A build first removes the entries that have no row, and then adds those of all rows. The cursor is the database key at
-which it continues. It is written in the same batch as the entries, so a build resumes after a crash.
+A build has two phases. It first walks the index and removes the entries that have no row. It then walks the rows, whose
+keys sort before the index, and adds their entries.
 """
 
 from __future__ import annotations
@@ -29,7 +33,9 @@ STEP_ROWS: Final = 256
 _STEP_BYTES: Final = 512 * 1024
 _HEAD: Final = struct.Struct(">QQ")
 _UNBUILT: Final = name_codec.PREFIX
+"""The cursor at the start of the first phase: the lowest key of the index."""
 _BUILT: Final = name_codec.ROWS_END
+"""The cursor at the end of the second phase: above all rows."""
 
 
 class NameIndex:
@@ -56,7 +62,8 @@ class NameIndex:
 
     def build_step(self) -> None:
         """Do about a millisecond of the build, unless the database is stalling writes. Raises StorageError."""
-        items, cursor = self._orphans() if self._cursor >= _UNBUILT else self._missing()
+        is_first_phase = self._cursor >= _UNBUILT
+        items, cursor = self._next_removals() if is_first_phase else self._next_entries()
         if self._database.write([*items, _state(self._cycle, 0, cursor)]):
             self._cursor = cursor
 
@@ -71,12 +78,12 @@ class NameIndex:
     def _is_current(self, cycle: int, sequence: int) -> bool:
         return cycle == self._cycle and sequence in (0, self._database.sequence)
 
-    def _orphans(self) -> tuple[list[Item], bytes]:
+    def _next_removals(self) -> tuple[list[Item], bytes]:
         """Return the removals of the next entries that have no row, and the new cursor."""
         with closing(self._database.scan(self._cursor, name_codec.END)) as scan:
             found = [entry for entry, _ in islice(scan, STEP_ROWS)]
         removals: list[Item] = []
-        cursor = b""
+        cursor = b""  # if no entry is left, the second phase starts at the lowest row
         size_bytes = 0
         for entry, key in zip(found, name_codec.row_keys(found), strict=True):
             cursor = entry + b"\0"
@@ -86,7 +93,7 @@ class NameIndex:
                 break
         return removals, cursor
 
-    def _missing(self) -> tuple[list[Item], bytes]:
+    def _next_entries(self) -> tuple[list[Item], bytes]:
         """Return the entries of the next rows, and the new cursor."""
         rows: list[Item] = []
         size_bytes = 0

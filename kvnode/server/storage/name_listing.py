@@ -1,4 +1,8 @@
-"""Merges a range of the database's name index with the rows that are still in the write-ahead log (R198, R252)."""
+"""Builds the result of `Engine.keys_by_name`: a range of row keys in the order of their names (R198, R252).
+
+The database's name index lacks the rows that are still in the write-ahead log, so their entries are merged in. The
+index can also hold a value's *header*, its version and times. A header is dropped if the log has replaced its row.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +15,11 @@ class NameListing:
 
     def __init__(
         self, entries: list[bytes], keys: list[bytes], reverse: bool, count: int,
-        headers: dict[bytes, bytes] | None, stored: list[bytes],
+        headers: dict[bytes, bytes] | None, stored_headers: list[bytes],
     ) -> None:  # fmt: skip
         """Begin with the database's `entries` and their row `keys`, and take over both lists.
 
-        `headers` receives those of the entries' `stored` values that are not empty.
+        `stored_headers` has the header of each entry, or empty bytes. `headers` receives those that exist, by row key.
         """
         self._entries = entries
         self._keys = keys
@@ -25,7 +29,7 @@ class NameListing:
         self.removals = 0
         """At least the number of listed keys whose removal is in the log."""
         if headers is not None:
-            for at, header in enumerate(stored):
+            for at, header in enumerate(stored_headers):
                 if header:
                     headers[self._keys[at]] = header
 

@@ -21,24 +21,25 @@ from kvnode.core.model.record import ENTRY_BODY_AT, NO_RECORD, Entry, KeyState, 
 from kvnode.server.storage.row_codec import raise_damaged
 
 PREFIX: Final = "delta/"
-"""Name prefix of the metadata values that hold deltas (changes stored separately from their rows).
-
-The row's key follows in hexadecimal.
-"""
+"""Name prefix of the metadata values that hold deltas. The row's key follows in hexadecimal."""
 SHARED_BYTES_MIN: Final = 512
-"""Minimum size of a value for which a delta (a separately stored change) is used to avoid rewriting the value.
+"""Minimum size of a value for which a delta is used to avoid rewriting the value.
 
 Rewriting a smaller value costs less than writing a delta and removing it later.
 """
 
 _CONTENT_AT: Final = (BODY_HEADER_BYTES, BODY_HEADER_BYTES, ENTRY_BODY_AT + BODY_HEADER_BYTES)
+"""The offset of the content in each of a state's three values: the accepted one, the committed one and the overlay."""
 _INLINE: Final = -1
+"""The source of a value that the delta holds in full."""
 
 
 class _Delta(msgspec.Struct, array_like=True):
     base: list[bytes]
+    """The `_fingerprint` of the row to which the delta applies."""
     ballots: tuple[bytes, bytes, bytes]
     bodies: list[tuple[bytes, int]]
+    """For each of the three values: its first bytes, and the index of the row's value whose content follows them."""
     dedup_tables: tuple[bytes, bytes]
     is_settled: bool
     anchored_ms: int
@@ -46,12 +47,12 @@ class _Delta(msgspec.Struct, array_like=True):
 
 
 def name_of(key: bytes) -> str:
-    """Return the metadata name under which the delta (a separately stored change) of the row `key` is kept."""
+    """Return the metadata name under which the delta of the row `key` is kept."""
     return PREFIX + key.hex()
 
 
 def key_of(name: str) -> bytes:
-    """Return the row key of a delta (a separately stored change), given the delta's metadata name."""
+    """Return the row key of a delta, given the delta's metadata name."""
     return bytes.fromhex(name[len(PREFIX) :])
 
 
@@ -78,7 +79,7 @@ def encode(base: KeyState, state: KeyState) -> bytes:
 
 
 def apply(key: bytes, base: KeyState, encoded: bytes) -> KeyState:
-    """Apply an encoded delta (a separately stored change) to the row `base`, and return the key's new state.
+    """Apply an encoded delta to the row `base`, and return the key's new state.
 
     Return `base` itself if the delta was made for another version of the row. Raises DamagedRow if the delta is
     malformed.
@@ -88,7 +89,9 @@ def apply(key: bytes, base: KeyState, encoded: bytes) -> KeyState:
         if delta.base != _fingerprint(base):
             return base
         held = _contents(base)
-        accepted, committed, overlay = (head if at == _INLINE else head + held[at] for head, at in delta.bodies)
+        accepted, committed, overlay = (
+            head if source == _INLINE else head + held[source] for head, source in delta.bodies
+        )
     except msgspec.DecodeError, ValueError, IndexError:
         raise_damaged(key, "has a delta that this version cannot read")
     promised, accepted_ballot, committed_ballot = map(Ballot, delta.ballots)
@@ -114,7 +117,6 @@ def _contents(state: KeyState) -> list[bytes]:
 def _fingerprint(state: KeyState) -> list[bytes]:
     """Return a list that identifies a key's state: its three Paxos ballots and the version of its eventual write.
 
-    A delta (a separately stored change) stores this list to identify the row that it applies to. The values themselves
-    are not needed, because each ballot and each version belongs to only one value.
+    The values themselves are not needed, because each ballot and each version belongs to only one value.
     """
     return [state.promised, state.accepted_ballot, state.committed_ballot, entry_version(state.overlay)]

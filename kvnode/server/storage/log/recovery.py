@@ -45,7 +45,7 @@ class Tail:
 
 
 @dataclass(slots=True)
-class _Contents:
+class _FoundRecords:
     """The records that recovery found in the write-ahead log's files.
 
     It covers only the log's last cycle, from a checkpoint on.
@@ -96,32 +96,33 @@ def recover(
             raise DamagedRow(f"the write-ahead log {folder.path / name} is missing")
         if name in folder.unreadable and record_at(files.get(WITNESS, b""), 0) is None:
             raise DamagedRow(f"the write-ahead log {folder.path / name} has unreadable sectors, which may hold rows")
-    contents = _search(folder, files, checkpoint, reached, resumed)
+    found = _search(folder, files, checkpoint, reached, resumed)
     rows: Rows = {}
     sequence = checkpoint.sequence
-    while sequence in contents.payloads:
-        rows.update(decode_payload(contents.payloads[sequence]))
+    while sequence in found.payloads:
+        rows.update(decode_payload(found.payloads[sequence]))
         sequence += 1
-    if sequence <= contents.synced:
-        place = contents.places.get(sequence) or " or ".join(str(folder.path / name) for name in SEGMENTS)
+    if sequence <= found.synced:
+        place = found.places.get(sequence) or " or ".join(str(folder.path / name) for name in SEGMENTS)
         cause = "" if checkpoint == reached else f"; the cause may also be a truncated {suspect}"
         raise DamagedRow(
             f"the write-ahead log is damaged in {place}: record {sequence} is unreadable although all records up to"
-            f" {contents.synced} were synced, so acknowledged rows are missing{cause}"
+            f" {found.synced} were synced, so acknowledged rows are missing{cause}"
         )
-    return rows, None if folder.unreadable else _tail(files, contents, checkpoint._replace(sequence=sequence))
+    return rows, None if folder.unreadable else _tail(files, found, checkpoint._replace(sequence=sequence))
 
 
-def _tail(files: dict[str, bytes], contents: _Contents, position: Checkpoint) -> Tail | None:
+def _tail(files: dict[str, bytes], found: _FoundRecords, position: Checkpoint) -> Tail | None:
+    """Return the place at which the next record, at `position`, can be appended, or None if that is not safe."""
     last = position.sequence - 1
     # Suppose that record 8 is torn and 9 is intact. After a new record 8, the next recovery would replay the old 9.
-    if max(contents.ends, default=None) != last:
+    if max(found.ends, default=None) != last:
         return None
-    segment, _ = contents.ends[last]
-    ends = [end for name, end in contents.ends.values() if name == segment]
+    segment, _ = found.ends[last]
+    ends = [end for name, end in found.ends.values() if name == segment]
     used_bytes = max(ends)
-    unproven_content = files[segment][:used_bytes] if contents.synced < last else None
-    return Tail(position, segment, used_bytes, unproven_content, needs_both_segments=len(ends) < len(contents.ends))
+    unproven_content = files[segment][:used_bytes] if found.synced < last else None
+    return Tail(position, segment, used_bytes, unproven_content, needs_both_segments=len(ends) < len(found.ends))
 
 
 def salvage(
@@ -141,14 +142,16 @@ def salvage(
         checkpoint = Checkpoint(newest.cycle, newest.salt, min(starts, default=1))
     if not checkpoint.sequence:
         return {}, 0, []
-    contents = _search(folder, files, checkpoint, reached, resumed)
+    found = _search(folder, files, checkpoint, reached, resumed)
     rows: Rows = {}
-    for sequence in sorted(contents.payloads):
-        rows.update(decode_payload(contents.payloads[sequence]))
-    synced = range(checkpoint.sequence, contents.synced + 1)
-    lost = len(synced) - sum(sequence in synced for sequence in contents.payloads)
+    for sequence in sorted(found.payloads):
+        rows.update(decode_payload(found.payloads[sequence]))
+    synced = range(checkpoint.sequence, found.synced + 1)
+    lost = len(synced) - sum(sequence in synced for sequence in found.payloads)
     missing = [name for name in SEGMENTS if name not in files]
-    return rows, lost or len(missing), missing or list(SEGMENTS if lost else ())
+    if missing:
+        return rows, lost or len(missing), missing
+    return rows, lost, list(SEGMENTS) if lost else []
 
 
 def _read(folder: LogFolder) -> dict[str, bytes]:
@@ -168,39 +171,42 @@ def _first_records(files: dict[str, bytes]) -> list[Record]:
 
 def _search(
     folder: LogFolder, files: dict[str, bytes], checkpoint: Checkpoint, reached: Checkpoint, resumed: Checkpoint
-) -> _Contents:
-    contents = _Contents()
+) -> _FoundRecords:
+    """Collect the records from `checkpoint` on, and work out up to which one the log must have been synced."""
+    found = _FoundRecords()
     for name, data in files.items():
         for record in find_records(data, checkpoint.cycle, checkpoint.salt):
-            contents.is_recognized = True
-            contents.synced = max(contents.synced, record.synced)
+            found.is_recognized = True
+            found.synced = max(found.synced, record.synced)
             if record.sequence < checkpoint.sequence:  # left over from an earlier use of the segment
                 continue
-            contents.ends[record.sequence] = name, record.end
+            found.ends[record.sequence] = name, record.end
             if record.payload is None:
-                contents.places[record.sequence] = f"{folder.path / name} at byte {record.at}"
+                found.places[record.sequence] = f"{folder.path / name} at byte {record.at}"
             else:
-                contents.payloads[record.sequence] = record.payload
-    # Release 0.3 records no checkpoint, but it switches segments and writes the witness only after a sync.
-    is_lost = not contents.is_recognized and (
-        checkpoint.sequence > 1 or (bool(files.get(WITNESS)) and not _has_any_header(files))
-    )
-    # A release that has recorded one checkpoint of this cycle syncs the record at each, before the database names it.
-    is_recorded = checkpoint.cycle == reached.cycle
-    if is_recorded or is_lost:
-        contents.synced = max(contents.synced, checkpoint.sequence)
+                found.payloads[record.sequence] = record.payload
+    # Release 0.3 saves no checkpoint in a file, but it switches segments and writes the witness only after a sync.
+    has_switched_segments = checkpoint.sequence > 1
+    is_wiped = not found.is_recognized and (has_switched_segments or _has_only_ruined_witness(files))
+    # A release that has saved one checkpoint of this cycle syncs the record at each, before the database names it.
+    has_saved_checkpoint = checkpoint.cycle == reached.cycle
+    if has_saved_checkpoint or is_wiped:
+        found.synced = max(found.synced, checkpoint.sequence)
     if resumed.cycle == checkpoint.cycle:
-        _require_start(contents, resumed.sequence)
-    return contents
+        _require_start(found, resumed.sequence)
+    return found
 
 
-def _require_start(contents: _Contents, sequence: int) -> None:
+def _require_start(found: _FoundRecords, sequence: int) -> None:
     """Make the record `sequence` count as lost, unless it is the empty record of a start."""
-    contents.synced = max(contents.synced, sequence)
+    found.synced = max(found.synced, sequence)
     # An older copy may have an unsynced record that a power failure then removed, and whose number the start reused.
-    if sequence in contents.payloads and decode_payload(contents.payloads[sequence]):
-        del contents.payloads[sequence]
+    if sequence in found.payloads and decode_payload(found.payloads[sequence]):
+        del found.payloads[sequence]
 
 
-def _has_any_header(files: dict[str, bytes]) -> bool:
-    return any(record_at(data, at) for data in files.values() for at in range(0, len(data), BLOCK_BYTES))
+def _has_only_ruined_witness(files: dict[str, bytes]) -> bool:
+    """Return whether the witness has been written, although no file has an intact header any more."""
+    if not files.get(WITNESS):
+        return False
+    return not any(record_at(data, at) for data in files.values() for at in range(0, len(data), BLOCK_BYTES))

@@ -74,14 +74,14 @@ class _Tables:
                 yield row
                 start = row[0] + b"\0"
                 continue
-            table = _TABLE.findall(stuck.reason)[:1]
-            damage.add(*table, regions=1)
+            blamed = _TABLE.findall(stuck.reason)[:1]  # the table file that the error names, if any
+            damage.add(*blamed, regions=1)
             start = self._next_readable(stuck.key, end)
-            rest = yield from self._unverified(stuck.key, start)
-            if table and rest < start:
-                manifest = self.manifest.without({name: table_levels(self.database)[name] for name in table})
+            unread = yield from self._unverified(stuck.key, start)
+            if blamed and unread < start:
+                manifest = self.manifest.without({name: table_levels(self.database)[name] for name in blamed})
                 with self.views.open(manifest) as database:
-                    yield from _Tables(self.views, manifest, database).readable(rest, start, damage)
+                    yield from _Tables(self.views, manifest, database).readable(unread, start, damage)
 
     def _damaged_value(self, stuck: Stuck, end: bytes, damage: Damage) -> Row | None:
         """Return the row at which an iterator failed if the damage is in a blob file, and None otherwise.
@@ -148,7 +148,8 @@ def read_stopped(path: Path, last: LastRun, damage: Damage) -> Iterator[StoppedD
             views.files |= {copy.name: copy for copy in last.database_log.copy_intact(views.scratch, flushed, damage)}
         with views.open(manifest) as database:
             checkpoint = _checkpoint(database)
-            if not (last.is_clean or checkpoint.sequence or views.names(".log") or any(path.glob("*.wal"))):
+            has_any_log = checkpoint.sequence or views.names(".log") or any(path.glob("*.wal"))
+            if not last.is_clean and not has_any_log:  # a crash always leaves a log
                 damage.add("*.log", regions=1)
             yield StoppedDatabase(checkpoint, _Tables(views, manifest, database).readable)
 
@@ -178,28 +179,33 @@ def _choose_manifest(views: Views, last: LastRun, damage: Damage) -> tuple[Manif
     """
     usable = [name for name in views.names(".sst") if views.is_usable(name)]
     names = [file.name for file in sorted(views.rows.glob("MANIFEST-*"))]
-    manifest: Manifest | None
-    try:
-        manifest = Manifest.current(views.rows)
-    except DamagedRow:
-        damage.add(*(["CURRENT"] if names else []))
-        manifest = Manifest.read(views.rows / names[0]) if len(names) == 1 else None
+    manifest = _stored_manifest(views.rows, names, damage)
     if manifest is not None:
         with suppress(DamagedRow), views.open(manifest) as database:
             levels = table_levels(database)
             unusable = {name: level for name, level in levels.items() if name not in usable}
             is_readable = not unusable and not seek_error(database, CHECKPOINT_KEY, AFTER_ALL_KEYS)
             is_behind = is_readable and _checkpoint(database).precedes(last.reached)
-            if set(usable) <= set(levels) or (
-                not is_behind and _omits_only_obsolete_files(views, manifest, database, last)
-            ):
+            lists_all_tables = set(usable) <= set(levels)
+            if lists_all_tables or (not is_behind and _omits_only_obsolete_files(views, manifest, database, last)):
                 damage.add(*unusable, regions=len(unusable))
                 if is_behind:
                     damage.add(manifest.path.name, regions=1)
                 return manifest.without(unusable) if unusable else manifest, database.latest_sequence_number()
+    # No stored manifest can be trusted, so one is built from the table files.
     unusable_names = set(views.names(".sst")) - set(usable)
     damage.add(*names or ["MANIFEST"], *unusable_names, regions=1 + len(unusable_names))
     return views.manifest_of(usable), SEQUENCE_MAX
+
+
+def _stored_manifest(rows: Path, names: list[str], damage: Damage) -> Manifest | None:
+    """Return the current manifest. If the file that names it is lost, return the only one of `names`, or else None."""
+    try:
+        return Manifest.current(rows)
+    except DamagedRow:
+        if names:
+            damage.add("CURRENT")
+        return Manifest.read(rows / names[0]) if len(names) == 1 else None
 
 
 def _omits_only_obsolete_files(views: Views, manifest: Manifest, database: Rdict, last: LastRun) -> bool:

@@ -35,15 +35,16 @@ def measure(database: Rdict, path: Path, sizes: Sizes, is_tight: bool) -> DiskUs
     tables_bytes = _property(database, "total-sst-files-size")
     blobs_bytes = _property(database, "total-blob-file-size")
     blobs = sorted((int(name.partition(".")[0]), stats.st_size) for name, stats in files if _BLOB_FILE.fullmatch(name))
+    blob_numbers = [number for number, _ in blobs]
     old_blobs = blobs[: int(len(blobs) * BLOB_AGE_CUTOFF)]
-    old_blob_bytes = sum(size for *_, size in old_blobs or blobs)  # Without old ones, `all_blobs` may move all.
+    old_blob_bytes = sum(size for _, size in old_blobs or blobs)  # Without old ones, `all_blobs` may move all.
     compaction_bytes = sizes.compaction_needs(tables_bytes, _top_bytes(database), old_blob_bytes)
     unfinished_bytes = on_disk["sst"] + on_disk["blob"] - tables_bytes - blobs_bytes
     footprint = Footprint(
         rows_bytes=tables_bytes + blobs_bytes,
         dead_blob_bytes=_property(database, "live-blob-file-garbage-size"),
         has_old_blobs=bool(old_blobs),
-        blob_numbers=range(blobs[0][0], blobs[-1][0] + 1) if blobs else range(0),
+        blob_numbers=range(blob_numbers[0], blob_numbers[-1] + 1) if blobs else range(0),
         compaction_bytes=compaction_bytes,
         steps=1 + tables_bytes // min(_SLICE_BYTES_MAX, 4 * sizes.compaction_bytes),
     )
@@ -74,9 +75,9 @@ def _top_bytes(database: Rdict) -> int:
 
     The size of each level is rounded up to whole MiB.
     """
-    rows = (database.property_value("rocksdb.levelstats") or "").splitlines()[2:]
+    lines = (database.property_value("rocksdb.levelstats") or "").splitlines()[2:]  # "level files size_mib"
     top = (0, _property(database, "base-level"))
-    return sum((int(size_mib) + 1) * MIB for level, _, size_mib in map(str.split, rows) if int(level) in top)
+    return sum((int(size_mib) + 1) * MIB for level, _, size_mib in map(str.split, lines) if int(level) in top)
 
 
 def _property(database: Rdict, name: str) -> int:

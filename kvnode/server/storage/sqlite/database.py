@@ -116,7 +116,7 @@ class SqliteDatabase:
         """Yield the rows with start <= key < end, from a snapshot."""
         buffers, reader = self._snapshot()
         try:
-            yield from _present(self._merged(buffers, reader.rows(start, end, reverse), start, end, reverse))
+            yield from _without_removals(self._merged(buffers, reader.rows(start, end, reverse), start, end, reverse))
         finally:
             _release(buffers)
 
@@ -152,7 +152,7 @@ class SqliteDatabase:
 
         def rows_from(start: bytes) -> Iterator[Item]:
             self._raise_if_replaced()
-            return _present(self._merged(buffers, state.rows(start, end), start, end, False))
+            return _without_removals(self._merged(buffers, state.rows(start, end), start, end, False))
 
         return rows_from
 
@@ -237,6 +237,8 @@ class SqliteDatabase:
             self._publish(will_continue=True)
         return new_keys
 
+    # -- Compaction and erasure
+
     def compact(self, start: bytes, end: bytes, all_blobs: bool, is_cancelled: Callable[[], bool]) -> None:
         """Repack the blocks from `start` to `end`, and shrink the file. Flushes can run between its short steps."""
         has_unused_space = True
@@ -282,8 +284,8 @@ class SqliteDatabase:
 
     def _rebuild(self, is_cancelled: Callable[[], bool]) -> str:
         """Replace all pages with those of a clean copy. Return "", or the reason why that is impossible."""
-        if lack := self._lacks_room_to_rebuild(2 * self._size_bytes):  # for the copy and for the journal
-            return lack
+        if reason := self._why_no_room_to_rebuild(2 * self._size_bytes):  # for the copy and for the journal
+            return reason
         leftover = ""
 
         def must_stop() -> bool:
@@ -291,7 +293,7 @@ class SqliteDatabase:
             if is_cancelled():
                 leftover = "it is stopping"
             # Another node on this disk may be rebuilding too, and a write that finds no space stops a node.
-            leftover = leftover or self._lacks_room_to_rebuild(self._size_bytes)
+            leftover = leftover or self._why_no_room_to_rebuild(self._size_bytes)
             return bool(leftover)
 
         file = self._path / files.COPY.format(next(self._copy_numbers))
@@ -308,7 +310,7 @@ class SqliteDatabase:
         self._publish()
         return ""
 
-    def _lacks_room_to_rebuild(self, needs_bytes: int) -> str:
+    def _why_no_room_to_rebuild(self, needs_bytes: int) -> str:
         """Return an error message unless `needs_bytes` are free beyond the reserve, and otherwise ""."""
         try:
             missing_bytes = needs_bytes - self._spare_bytes()
@@ -340,6 +342,8 @@ class SqliteDatabase:
             if self._is_journal_due():
                 break
         return True
+
+    # -- Disk space and failures
 
     def measure(self, is_tight: bool) -> DiskUse:
         """Measure and check the files, and empty the journal if a backup has left it full."""
@@ -421,19 +425,22 @@ class SqliteDatabase:
         """Fail if another program has changed the rows in the file. A `cp` ignores the lock (R250)."""
         stamp = files.Stamp.of(self._path)
         if stamp.inode != self._stamp.inode:
-            raise self._replaced()
+            raise self._note_replaced()
         if stamp != self._stamp:  # A `touch` or a `chmod` has this effect too.
             try:
                 self._open_reader().verify_list()
             except (DamagedRow, *files.FAILURES) as error:
                 if not files.is_damage(error):
                     raise
-                raise self._replaced() from error
+                raise self._note_replaced() from error
             self._stamp = stamp
 
-    def _replaced(self) -> DamagedRow:
+    def _note_replaced(self) -> DamagedRow:
+        """Record that another program has changed the file, and return the error to raise."""
         self._is_replaced = True
         return DamagedRow(f"the file {self._path / files.DATABASE} was overwritten or replaced while the node ran")
+
+    # -- The journal, and the copies of snapshots
 
     def _is_journal_due(self) -> bool:
         return files.journal_bytes(self._path) > self._pinned_bytes + self._sizes.buffer_bytes
@@ -516,7 +523,7 @@ class SqliteDatabase:
         self._readers.add(reader)
         connection.executescript(f"PRAGMA cache_size = {self._cache_bytes // PAGE_BYTES}; {files.READ_SETTINGS}")
         if reader.head() != self._writer.head:  # The first read also fixes the state that the transaction sees.
-            raise self._replaced()
+            raise self._note_replaced()
         return reader
 
     def _flush_in_background(self) -> None:
@@ -530,7 +537,7 @@ class SqliteDatabase:
                 self._background.start()
 
 
-def _present(items: Iterator[Item]) -> Iterator[Item]:
+def _without_removals(items: Iterator[Item]) -> Iterator[Item]:
     return (item for item in items if item[1] is not None)
 
 

@@ -1,11 +1,14 @@
-"""Reuses the space of removed rows, and returns it to the file system in linear time (R68, R95).
+"""Reuses the space of removed large rows, and shrinks SQLite's file, for `Writer` (R68, R95).
 
-For each page that it cuts off the file, SQLite searches its list of free pages. That list must therefore be short, and
-the other unused space waits in *dead rows*: large rows to which no block refers. If row 7 is dead, its table also has
-the *marker* (-7, 7). The marker repeats the id, so that a flipped bit cannot condemn another row.
+To shrink the file, SQLite cuts off one page at a time, and searches its list of free pages for each. With a long list,
+that takes quadratic time. A large row that is no longer needed is therefore not deleted at once. It stays in its table
+as a *dead row*, which keeps its pages off that list.
 
-A write deletes as many dead rows as it needs space. A compaction deletes the rest, a few at a time. If it finds a long
-list, as removed blocks and release 0.9 leave it, it first fills those pages with dead rows of zeros.
+A *marker* in the same table identifies a dead row: row 7 is dead if there is a row with the id -7 and the data 7. The
+marker repeats the id, so that a flipped bit cannot condemn another row.
+
+A write deletes as many dead rows as it needs space. A compaction deletes the rest, a few at a time. If the list is long
+anyway, as after removing many blocks or after release 0.9, the compaction first fills those pages with dead rows.
 """
 
 from __future__ import annotations

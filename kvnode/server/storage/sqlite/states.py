@@ -1,4 +1,4 @@
-"""A committed state of the database, and the private copy to which a long backup moves (R68, R115).
+"""The snapshots that backups read from SQLite: a committed `State`, and its `Copy` for a long backup (R68, R115).
 
 SQLite cannot empty its journal while a connection reads an earlier state, and each write then adds a page to it. A
 thread therefore copies such a state to a file of its own, and removes that file when the backup ends. If the copy
@@ -35,6 +35,7 @@ class State:
         self.spare: Reader | None = spare
         """None once a copy has begun."""
         self.source: Reader | Copy = reader
+        """Where the rows are read: the database, until a copy is complete."""
 
     def rows(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows with start <= key < end. Raises SnapshotLost if the state's copy cannot be read."""
@@ -98,7 +99,7 @@ class Copy:
                 stack.close()  # A flush that waits for the copy needs its space.
                 return
             finally:
-                self._end()
+                self._end_copying()
             self._is_dropped.wait()
 
     def _write(self) -> None:
@@ -115,7 +116,8 @@ class Copy:
         if self._lacks_room():
             raise OSError("the disk has no room for it")
 
-    def _end(self) -> None:
+    def _end_copying(self) -> None:
+        """Let the state read from the copy if that is complete, and release the original in any case."""
         if self._reader is not None and (state := self._state()) is not None:
             state.source = self
         self._original = None

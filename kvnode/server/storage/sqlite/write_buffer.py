@@ -57,9 +57,9 @@ class WriteBuffer:
 
     def between(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[Item]:
         """Return an iterator over the rows and removals with start <= key < end, in key order or its reverse."""
-        parts = [self._row_keys.sort()] if start < name_codec.PREFIX else []
-        parts += [self._index_keys.sort()] if end > name_codec.PREFIX else []
-        spans = [(keys, range(bisect_left(keys, start), bisect_left(keys, end))) for keys in parts]
+        sorted_lists = [self._row_keys.sort()] if start < name_codec.PREFIX else []
+        sorted_lists += [self._index_keys.sort()] if end > name_codec.PREFIX else []
+        spans = [(keys, range(bisect_left(keys, start), bisect_left(keys, end))) for keys in sorted_lists]
         step = -1 if reverse else 1
         rows = self.rows
         return ((keys[at], rows[keys[at]]) for keys, span in spans[::step] for at in span[::step])

@@ -83,7 +83,7 @@ class Writer:
     def __init__(self, folder: Path, journal_bytes: int) -> None:
         """Lock the file. A journal that is reused keeps a size of up to `journal_bytes`."""
         with ExitStack() as stack:
-            # This connection has loaded any statistics, so it cannot be the one that stays.
+            # The connection that drops the statistics has already loaded them, so a second one does the writing.
             with closing(_connect(folder)) as first:
                 _drop_statistics(first)
                 self._connection = stack.enter_context(closing(_connect(folder)))
@@ -107,7 +107,7 @@ class Writer:
         free_space.mark_dead(self._connection, changes.dead_ids)
         free_space.release(self._connection, sum([len(row) for _, row in items if row]))
         write_many(self._connection, "INSERT INTO large_rows VALUES {}", changes.large_rows)
-        self._store(self._with_neighbours(loaded))
+        self._store(self._runs_to_rewrite(loaded))
         self._commit()
         return changes.new_keys
 
@@ -234,7 +234,7 @@ class Writer:
         if loaded.is_changed:
             loaded.data = blocks.encode(loaded.block)
 
-    def _with_neighbours(self, loaded: list[_Loaded]) -> list[list[_Loaded]]:
+    def _runs_to_rewrite(self, loaded: list[_Loaded]) -> list[list[_Loaded]]:
         """Return the runs of adjacent blocks to rewrite. Each starts at a changed one, and grows while it is small."""
         changed = [each for each in loaded if each.is_changed]
         small = [each.block for each in changed if _rows_bytes(each) < blocks.SMALL_BLOCK_BYTES]
