@@ -183,9 +183,9 @@ def test_a_lagging_replica_exceeds_its_limit_by_one_frame_of_each_peer(has_misse
 
     def counting(link, batch):
         loads = host.node.registers.loads
-        before_bytes = loads._bytes
+        before_bytes = loads._loaded_bytes
         host.node.on_batch(link, batch)
-        if loads.is_full and loads._bytes > before_bytes:
+        if loads.is_full and loads._loaded_bytes > before_bytes:
             excess_frames[loads._fills, link.index] += 1
 
     world, excess_frames = Cluster(replace(LIMITS, hint_bytes_max=0)).world, Counter()

@@ -21,6 +21,8 @@ from kvnode.server.runtime import Clock, Timers
 BYTES_PER_S: Final = 16 << 20
 OPERATIONS_PER_S: Final = 6000
 """Default limit on repair operations per second. It does not apply to streaming, hints or anti-entropy."""
+ROUND_BYTES: Final = 1024
+"""The estimated cost of a Paxos round for repair, excluding its record."""
 _IDLE_SAMPLES_MAX: Final = 1
 """Maximum number of client latency samples per second at which a node still counts as idle.
 

@@ -70,7 +70,7 @@ class Compaction:
         self.leftover_in_rows = self.leftover
         """The same for the rows, after any requested run. It is separate, because two commands may overlap."""
         self._is_hurried = False
-        self._done = 0.0
+        self._fraction_done = 0.0
         self._runs = self._freed_bytes = 0
         self._error = ""
 
@@ -88,7 +88,7 @@ class Compaction:
         """Return the compaction fields of STATUS."""
         return {
             "running": self._is_running or self._is_requested,
-            "done": 0.0 if self._is_requested else round(self._done, 3),
+            "done": 0.0 if self._is_requested else round(self._fraction_done, 3),
             "runs": self._runs,
             "freed_bytes": self._freed_bytes,
             "problem": self._error,
@@ -109,7 +109,7 @@ class Compaction:
 
     def _is_worthwhile(self, now_s: float) -> bool:
         rows_bytes = self._engine.footprint().rows_bytes
-        if not rows_bytes or not self._observe():
+        if not rows_bytes or not self._update_estimate():
             return False
         is_full = not self._engine.writable
         if is_full or any(store.when_full == "evict" for store in self._rpcs.peers.view.stores.values()):
@@ -120,7 +120,7 @@ class Compaction:
             rest_s = max(_REST_S, _REST_FACTOR * self._worked_s)
         return now_s >= self._ended_s + rest_s and self._garbage.is_worth_compacting(rows_bytes, is_full=is_full)
 
-    def _observe(self) -> bool:
+    def _update_estimate(self) -> bool:
         """Update the estimate of garbage on disk with the current size of the live data.
 
         Returns False if the size of the live data is not known yet.
@@ -131,7 +131,7 @@ class Compaction:
         return usage is not None
 
     def _run(self, rpc: Rpc, *, is_requested: bool, needs_files: bool) -> Steps:
-        self._done = 0.0
+        self._fraction_done = 0.0
         self._worked_s = 0.0
         try:
             if not is_requested:
@@ -152,19 +152,19 @@ class Compaction:
         """Compact all files. Return "", or why that was impossible, or why a run that `erases` has left traces."""
         engine = self._engine
         finished: Inbox[None] = Inbox(rpc)
-        was_known = self._observe()
+        was_known = self._update_estimate()
         self._garbage.on_started()
         engine.checkpoint(lambda: finished.put(None))
         yield from finished.get()
         leftover = ""
-        error = yield from self._pass(finished, all_blobs=False)
+        error = yield from self._compact_all_keys(finished, all_blobs=False)
         if erases and not error:
             leftover = yield from self._erase(rpc, finished)
         elif not error:
             error = yield from self._free_blobs(finished)
         if not error:
             self._runs += 1
-            if was_known and self._observe():
+            if was_known and self._update_estimate():
                 self._garbage.on_compacted(engine.footprint().rows_bytes)
         else:
             self._garbage.on_abandoned()
@@ -179,7 +179,7 @@ class Compaction:
             footprint = self._engine.footprint()
             if footprint.dead_blob_bytes <= _DEAD_BLOB_PART * footprint.rows_bytes or not footprint.has_old_blobs:
                 break
-            if error := (yield from self._pass(finished, all_blobs=False)):
+            if error := (yield from self._compact_all_keys(finished, all_blobs=False)):
                 return error
         return ""
 
@@ -199,11 +199,11 @@ class Compaction:
             footprint = engine.footprint()
             if not footprint.dead_blob_bytes or footprint.blob_numbers.start >= first_clean:
                 return ""
-            if error := (yield from self._pass(finished, all_blobs=not footprint.has_old_blobs)):
+            if error := (yield from self._compact_all_keys(finished, all_blobs=not footprint.has_old_blobs)):
                 return error
         return "some of its blob files were not rewritten; run the command again"
 
-    def _lacks_room(self) -> str:
+    def _why_no_room(self) -> str:
         """Return an error message if the disk has too little free space for a compaction, and otherwise "".
 
         The space can run short only if files that do not belong to the node fill the disk.
@@ -217,9 +217,9 @@ class Compaction:
             " remove other files from the disk, or enlarge it"
         )
 
-    def _pass(self, finished: Inbox[None], *, all_blobs: bool) -> Waiting[str]:
+    def _compact_all_keys(self, finished: Inbox[None], *, all_blobs: bool) -> Waiting[str]:
         """Compact all keys once. Return an error message, or ""."""
-        if error := self._lacks_room():
+        if error := self._why_no_room():
             return error
         engine = self._engine
         partitions = self._rpcs.peers.view.partitions
@@ -233,7 +233,7 @@ class Compaction:
             took_s = self._clock.monotonic_s() - began_s
             self._worked_s += took_s
             self._freed_bytes += max(0, before_bytes - engine.footprint().rows_bytes)
-            self._done = (step + 1) / steps
+            self._fraction_done = (step + 1) / steps
             if not self._is_hurried and engine.writable:
                 yield from sleep(took_s)
         return ""

@@ -1,4 +1,6 @@
-"""Applies a batch of hints, anti-entropy or streaming when the replica has room for it.
+"""Holds back an incoming batch of repairs until the replica has room for it, and splits one that is too large.
+
+The node passes the batches of hinted handoff, anti-entropy and streaming through `RepairGate` to their handlers.
 
 A batch waits while the rest of the write-ahead log is kept for clients (R94), and while transfers rest (R144). Each
 sender awaits its reply, which bounds the waiting batches.
@@ -70,7 +72,8 @@ class RepairGate:
 
     def _handle(self, handler: Handler, link: Link, batch: Batch) -> None:
         keys = _keys(batch)
-        if not batch.number or batch.epoch != self.rpcs.peers.view.epoch:  # a read repair, or a batch to reject
+        is_read_repair = not batch.number
+        if is_read_repair or batch.epoch != self.rpcs.peers.view.epoch:  # the handler rejects another epoch
             handler(link, batch)
         elif self.wait_s(batch):
             mark("repairs-wait-for-their-turn")
@@ -109,7 +112,9 @@ class _Slices:
         self._keys = _keys(batch)
         self._settled = codec.unpack_numbers(batch.settled, len(self._keys)) if isinstance(batch, m.Records) else []
         self._removals = registers.removals.count
-        self._start = self._end = self._changed = 0
+        self._start = self._end = 0
+        """The bounds of the current slice, as indexes of `_keys`."""
+        self._changed = 0
         self._outcomes = b""
 
     @property
@@ -117,9 +122,11 @@ class _Slices:
         return self._link.is_open
 
     def apply_next(self) -> None:
+        """Pass the handler as many of the remaining records as the replica may load at once."""
         batch = self._batch
         start = self._end
-        self._start, self._end = start, start + self._gate.loadable(batch, self._keys[start:])
+        self._start = start
+        self._end = start + self._gate.loadable(batch, self._keys[start:])
         fields = batch.fields[m.RECORD_FIELDS * start : m.RECORD_FIELDS * self._end]
         if isinstance(batch, m.Records):
             settled = [at - start for at in self._settled if start <= at < self._end]
@@ -128,6 +135,7 @@ class _Slices:
             self._handler(self, replace(batch, fields=fields))
 
     def send(self, message: m.Message) -> bool:
+        """Take the handler's reply to a slice. Go on with the next slice, or reply to the sender after the last."""
         if not isinstance(message, Reply):
             return self._link.send(message)
         total = self._add(message)

@@ -45,6 +45,19 @@ _RESOLVING_MAX: Final = 256
 """Recovery pauses while this node is resolving this many intents for other coordinators."""
 
 
+class _Tracked:
+    """What the last check of a key has found."""
+
+    __slots__ = ("checked_s", "names", "since_s")
+
+    def __init__(self, checked_s: float, since_s: float, names: frozenset[TxnId]) -> None:
+        self.checked_s = checked_s
+        self.since_s = since_s
+        """The time at which the transactions `names` were first seen."""
+        self.names = names
+        """The ids of the key's transactions. It is empty before the first check."""
+
+
 class TxnRecovery:
     """Tracks the keys on this node that hold state of a multi-key transaction, and finishes abandoned transactions."""
 
@@ -57,12 +70,8 @@ class TxnRecovery:
         self._clock = clock
         self._registers = registers
         self._transactions = transactions
-        self._known: dict[bytes, tuple[float, float, frozenset[TxnId]]] = {}
-        """The tracked keys, with the least recently checked key first.
-
-        Each maps to a tuple of the time of its last check, the time at which its current transactions were first seen,
-        and the ids of those transactions.
-        """
+        self._tracked: dict[bytes, _Tracked] = {}
+        """The tracked keys, with the least recently checked key first."""
         self._now_s = 0.0
         self.ended = 0
 
@@ -70,42 +79,45 @@ class TxnRecovery:
         """Track a key while its record has transaction state."""
         if has_txn_state(after.committed.dedup_table):
             self.on_row(key, after)
-        elif key in self._known:
-            del self._known[key]
+        elif key in self._tracked:
+            del self._tracked[key]
 
     @property
     def has_room(self) -> bool:
         """Whether more keys can be tracked. If not, the background scan passes its rows to this object later."""
-        return len(self._known) < _KEYS_MAX
+        return len(self._tracked) < _KEYS_MAX
 
     def on_row(self, key: bytes, key_state: KeyState) -> bool:
         """Start tracking a scanned key if it holds state of a multi-key transaction.
 
         The result is always False, because True would ask the background scan of the rows to speed up.
         """
-        if has_txn_state(key_state.committed.dedup_table) and self.has_room and key not in self._known:
-            self._known[key] = self._now_s, self._now_s, _NO_NAMES
+        if has_txn_state(key_state.committed.dedup_table) and self.has_room and key not in self._tracked:
+            self._tracked[key] = _Tracked(self._now_s, self._now_s, _NO_NAMES)
         return False
 
     def tick(self, now_s: float) -> None:
         """Check the tracked keys, and resolve the transactions whose grace period has passed."""
         self._now_s = now_s
-        if not self._known:
+        if not self._tracked:
             return
-        for key, (checked_s, since_s, before) in list(islice(self._known.items(), _CHECKED_MAX)):
-            if now_s - checked_s < _AFTER_S or self._is_busy():
+        for key, tracked in list(islice(self._tracked.items(), _CHECKED_MAX)):
+            if now_s - tracked.checked_s < _AFTER_S or self._is_busy():
                 return
-            if self._known.pop(key, None) is None:  # the check of an earlier key has ended its transaction
+            if self._tracked.pop(key, None) is None:  # the check of an earlier key has ended its transaction
                 continue
             placement = self._view.of_key(key)
-            tail = decode_txn_state(self._registers.known(key).committed.dedup_table)
-            names = frozenset(tail.commit_records if tail.intent is None else [*tail.commit_records, tail.intent.name])
+            txn_state = decode_txn_state(self._registers.known(key).committed.dedup_table)
+            names = _transaction_names(txn_state)
             if not (names and self._view.owns(key)):
                 continue
-            still = names & before if before else names
-            self._known[key] = now_s, since_s if still else now_s, still or names
-            if still and placement.is_local:  # a joining node acts only once it is a replica (R40)
-                self._end(key, placement, tail, still, now_s - since_s)
+            lingering = names & tracked.names if tracked.names else names
+            if not lingering:  # other transactions have taken the key, and they get their own time to finish
+                self._tracked[key] = _Tracked(now_s, now_s, names)
+            else:
+                self._tracked[key] = _Tracked(now_s, tracked.since_s, lingering)
+                if placement.is_local:  # a joining node acts only once it is a replica (R40)
+                    self._recover(key, placement, txn_state, lingering, now_s - tracked.since_s)
             if self._registers.loads.is_full:  # more large rows would delay the group commit (R192)
                 return
 
@@ -123,9 +135,11 @@ class TxnRecovery:
             return 0
         return max(1, placement.owners.index(self._view.local))
 
-    def _end(self, key: bytes, placement: Placement, tail: TxnState, names: frozenset[TxnId], age_s: float) -> None:
+    def _recover(
+        self, key: bytes, placement: Placement, txn_state: TxnState, names: frozenset[TxnId], age_s: float
+    ) -> None:
         """Resolve the transactions `names`, which were first seen on `key` `age_s` ago, if it is this node's turn."""
-        intent = tail.intent
+        intent = txn_state.intent
         transactions = self._transactions
         turn = self._turn(key, placement)
         if intent is not None and intent.name in names:
@@ -133,8 +147,8 @@ class TxnRecovery:
                 self.ended += 1
                 transactions.intent_resolver.resolve(key, intent, is_older=False)
             return
-        for name in sorted(names.intersection(tail.commit_records)):  # sorted, so that a simulator seed replays
-            record = tail.commit_records[name]
+        for name in sorted(names.intersection(txn_state.commit_records)):  # sorted, so that a simulator seed replays
+            record = txn_state.commit_records[name]
             is_due = age_s >= _AFTER_S + self._wait_s(placement, turn, len(record.keys))
             if is_due and not (transactions.is_finishing(key, name) or self._is_busy()):
                 self.ended += 1
@@ -161,5 +175,11 @@ class TxnRecovery:
 
     def stats(self) -> TransactionStatus:
         """Return the statistics of transaction recovery for the node's STATUS reply."""
-        oldest_s = min((since_s for _, since_s, _ in self._known.values()), default=self._now_s)
-        return {"open": len(self._known), "oldest_s": round(self._now_s - oldest_s, 1), "ended": self.ended}
+        oldest_s = min([each.since_s for each in self._tracked.values()], default=self._now_s)
+        return {"open": len(self._tracked), "oldest_s": round(self._now_s - oldest_s, 1), "ended": self.ended}
+
+
+def _transaction_names(txn_state: TxnState) -> frozenset[TxnId]:
+    """Return the ids of the transactions that have a commit record or the intent on a key."""
+    intent = txn_state.intent
+    return frozenset(txn_state.commit_records if intent is None else [*txn_state.commit_records, intent.name])

@@ -60,7 +60,7 @@ class Gaps:
         self._on_resized(len(ranges) - before)
 
     def narrow(self, partitions: list[int], start: bytes, end: bytes, reverse: bool) -> tuple[bytes, bytes]:
-        """Return a range of names without its beginning, as far as that lies in a gap of each of the `partitions`.
+        """Shorten the range of names [start, end) by the beginning that lies in a gap of each of the `partitions`.
 
         A name is a row key without its partition. With `reverse`, the range begins at `end`.
         """
@@ -95,5 +95,5 @@ class Gaps:
     def _on_resized(self, added: int) -> None:
         self.count += added
         if self.count > GAPS_MAX:
-            largest = max([(len(ranges), prefix) for prefix, ranges in self.partitions.items()])[1]
+            _, largest = max([(len(ranges), prefix) for prefix, ranges in self.partitions.items()])
             self.count -= len(self.partitions.pop(largest))

@@ -46,16 +46,17 @@ class LoadMeter:
         self._when_written = when_written
         self.after_joins: Callable[[Callable[[], None]], object] = when_written
         """Schedules the end of the pause after a step of joins. A node sets it, so that they await no slow disk."""
-        self._bytes = self._joined_bytes = 0
+        self._loaded_bytes = self._joined_bytes = 0
         self._fills = 0
-        self._now_s = self._full_s = 0.0
+        """How often the meter has become full. A callback carries this number, and empties only its own fill."""
+        self._now_s = self._full_since_s = 0.0
         self._waiting: deque[Callable[[], None]] = deque()
 
     def add(self, size_bytes: int) -> None:
         """Count a large row that has just been loaded."""
-        self._bytes += size_bytes
-        if self._bytes >= self.bytes_max and not self.is_full:
-            self._when_written(partial(self._empty, self._fill()))
+        self._loaded_bytes += size_bytes
+        if self._loaded_bytes >= self.bytes_max and not self.is_full:
+            self._when_written(partial(self._empty, self._become_full()))
 
     def add_join(self, size_bytes: int) -> None:
         """Count a join of CRDT states with this total size. Both sides of a step's worth of joins fill the meter."""
@@ -63,19 +64,19 @@ class LoadMeter:
             return
         self._joined_bytes += size_bytes
         if self._joined_bytes >= 2 * STEP_BYTES_MAX and not self.is_full:
-            self.after_joins(partial(self._end_joins, self._fill()))
+            self.after_joins(partial(self._end_joins, self._become_full()))
 
-    def _fill(self) -> int:
+    def _become_full(self) -> int:
         self.is_full = True
-        self._full_s = self._now_s
+        self._full_since_s = self._now_s
         self._fills += 1
         return self._fills
 
     def _end_joins(self, fill: int) -> None:
-        if self._bytes >= self.bytes_max:  # the loads have reached their own limit meanwhile
+        if self._loaded_bytes >= self.bytes_max:  # the loads have reached their own limit meanwhile
             self._when_written(partial(self._empty, fill))
         else:
-            self._empty(fill, self._bytes)
+            self._empty(fill, self._loaded_bytes)
 
     def when_free(self, resume: Callable[[], None]) -> None:
         """Call `resume` once the meter has room. A caller has at most one callback waiting."""
@@ -85,14 +86,14 @@ class LoadMeter:
     def tick(self, now_s: float) -> None:
         """Empty the meter if it has waited too long for the disk."""
         self._now_s = now_s
-        if self.is_full and now_s - self._full_s >= _FULL_S_MAX:
+        if self.is_full and now_s - self._full_since_s >= _FULL_S_MAX:
             self._empty(self._fills)
 
     def _empty(self, fill: int, unwritten_bytes: int = 0) -> None:
         # After a timeout, the group commit's late callback must not empty the meter that has filled again.
         if fill == self._fills and self.is_full:
             self.is_full = False
-            self._bytes = unwritten_bytes
+            self._loaded_bytes = unwritten_bytes
             self._joined_bytes = 0
             while self._waiting and not self.is_full:
                 self._waiting.popleft()()

@@ -1,8 +1,11 @@
-"""The cached keys that only other nodes have read so far, like the small queue of the S3-FIFO cache (R251).
+"""A small queue in the register cache, for the keys that only other nodes have read so far (R251).
 
-A replica cannot tell a quorum get from the version query that precedes a quorum put. It therefore keeps the register
-until newer keys displace it, so that the put does not read the row again. A register that is still unused by then is
-replaced with its digest. A cache that is full by count has small rows, and uses probation only for absent keys.
+Another node's quorum get needs only the key's digest from this replica, so the whole register would waste memory. But
+the same read also precedes a quorum put, which does need the register. `Registers` therefore keeps it here for a short
+time, like the small queue of the S3-FIFO cache. When newer keys displace it, a register that has been used joins the
+main cache, and any other is replaced with its digest.
+
+If the cache has reached its limit on the number of rows, the rows are small, and only absent keys come here.
 """
 
 from __future__ import annotations

@@ -156,7 +156,7 @@ class RowScans:
         scan = self.stored(start, end, reverse)
         rowless = self.rowless.get(prefix_of(start))
         keys = [] if rowless is None else [key for key in rowless if start <= key < end]
-        return _with(scan, sorted(keys, reverse=reverse), reverse) if keys else scan
+        return _with_rowless_keys(scan, sorted(keys, reverse=reverse), reverse) if keys else scan
 
     def keys_by_name(
         self, start: bytes, end: bytes, reverse: bool, count: int, headers: dict[bytes, bytes] | None = None
@@ -227,7 +227,7 @@ def _name_first(key: bytes) -> tuple[bytes, bytes]:
     return name_of(key), key
 
 
-def _with(
+def _with_rowless_keys(
     scan: Generator[tuple[bytes, KeyState]], keys: list[bytes], reverse: bool
 ) -> Generator[tuple[bytes, KeyState]]:
     """Merge the sorted `keys` into a row scan, with an empty state for each key that has no row."""

@@ -17,10 +17,12 @@ def is_plain(key: bytes, key_state: KeyState) -> bool:
     overlay = key_state.overlay
     if overlay and is_expiring(overlay, ENTRY_BODY_AT):
         return False
-    is_special = (
-        (is_expiring(committed.body) or has_txn_state(committed.dedup_table)) if committed.body else not overlay
-    )
-    return not is_special and not key.startswith(RING_PREFIX)
+    if committed.body:
+        if is_expiring(committed.body) or has_txn_state(committed.dedup_table):
+            return False
+    elif not overlay:
+        return False  # the key has no value
+    return not key.startswith(RING_PREFIX)
 
 
 def is_expiring(body: bytes, at: int = 0) -> bool:

@@ -25,6 +25,7 @@ OTHERS: Final = ""
 
 It applies only to stores that the configuration does not list. It is not a valid name for a real store.
 """
+_ENCODED_OTHERS: Final = b""
 UNDECLARED_MAX: Final = 65_536
 """Maximum number of separate counters for stores that the configuration does not list.
 
@@ -73,6 +74,7 @@ class PartitionUsage:
     def __init__(self, view: View, copies: list[int]) -> None:
         self._view = view
         self._room = UNDECLARED_MAX // view.partitions
+        """How many more undeclared stores can get counts of their own."""
         self.copies = copies
         """The distinct replication factors (numbers of copies) at which this node is a replica of the partition.
 
@@ -87,7 +89,7 @@ class PartitionUsage:
     @property
     def has_others(self) -> bool:
         """Whether the partition has so many unconfigured stores that some of them share one counter."""
-        return b"" in self.stores
+        return _ENCODED_OTHERS in self.stores
 
     def on_change(self, key: bytes, old: i64, new: i64, grown_bytes: int) -> None:
         """Update the counts of live keys, bytes and tombstones after a change of `key`.
@@ -95,8 +97,9 @@ class PartitionUsage:
         `old` and `new` are the key's Merkle tree hashes, which are 0 if it is absent, odd if it has a value, and even
         for a tombstone. `grown_bytes` is the change of its size.
         """
-        keys = (new & 1) - (old & 1)
-        self.counts(key).add(keys, grown_bytes, (1 if new else 0) - (1 if old else 0) - keys)
+        added_keys = (new & 1) - (old & 1)
+        added_rows = (1 if new else 0) - (1 if old else 0)
+        self.counts(key).add(added_keys, grown_bytes, added_rows - added_keys)
 
     def counts(self, key: bytes) -> Counts:
         """Return the usage counters of the store to which the row key `key` belongs, and create them if necessary.
@@ -116,9 +119,9 @@ class PartitionUsage:
             if self._room:
                 self._room -= 1
             elif self.has_others:
-                return self.stores[b""]
+                return self.stores[_ENCODED_OTHERS]
             else:
-                store = b""
+                store = _ENCODED_OTHERS
         counts = self.stores[store] = Counts()
         if self.totals is not None:
             counts.total = _total_of(self.totals, store)

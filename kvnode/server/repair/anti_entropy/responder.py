@@ -184,7 +184,9 @@ class Responder:
         number = message.number
         partition = message.partition
         level = message.level
-        codec.unpack_numbers(message.numbers), codec.unpack_keys(message.keys)
+        # Malformed lists must raise MessageError now, while that still closes the sender's link.
+        codec.unpack_numbers(message.numbers)
+        codec.unpack_keys(message.keys)
         if not self._acceptor.takes(link, number, message.epoch):
             return
         if not 0 <= level <= 16 or not 0 <= partition < self._view.partitions:
@@ -201,11 +203,14 @@ class Responder:
     def _handle_list(self, delivery: Delivery, link: Link, message: m.TreeKeys) -> Steps:
         yield from sleep(0.0)
         try:
-            yield from self._list(delivery, link, message)
+            if not (yield from self._compare_list(delivery, link, message)):
+                text = "the initiating node did not acknowledge the records"
+                link.send(m.Refused(message.number, codes.NOT_CONNECTED, text))
         finally:
             self._listing.discard(link.index)
 
-    def _list(self, delivery: Delivery, link: Link, message: m.TreeKeys) -> Steps:
+    def _compare_list(self, delivery: Delivery, link: Link, message: m.TreeKeys) -> Waiting[bool]:
+        """Send the records that the initiator lacks, and reply. Return False if it has not acknowledged them."""
         salt = message.salt
         sends_all = message.sends
         tree_nodes = frozenset(codec.unpack_numbers(message.numbers))
@@ -230,16 +235,14 @@ class Responder:
             if self._is_full(len(batch), sum(map(_size_bytes, batch))):
                 full, batch = batch, []
                 if not (yield from self.send(delivery, full, read_s)):
-                    break
+                    return False
                 read_s = self._clock.monotonic_s()
-        else:
-            if (yield from self.send(delivery, batch, read_s)):
-                lacked.extend(theirs)
-                packed = codec.pack_positions(lacked)
-                reply = m.TreeKeysReply(message.number, delivery.sent, delivery.changed, packed, self.removals)
-                self._send_reply(link, reply)
-                return
-        link.send(m.Refused(message.number, codes.NOT_CONNECTED, "the initiating node did not acknowledge the records"))
+        if not (yield from self.send(delivery, batch, read_s)):
+            return False
+        lacked.extend(theirs)  # this node has no row for the keys that remain
+        packed = codec.pack_positions(lacked)
+        self._send_reply(link, m.TreeKeysReply(message.number, delivery.sent, delivery.changed, packed, self.removals))
+        return True
 
     def read(
         self,
@@ -258,17 +261,21 @@ class Responder:
         """
         trees = self._trees
         prefix = partition_prefix(partition)
-        head = prefix + store.encode() + b"\0" if store else b""
+        store_prefix = prefix + store.encode() + b"\0" if store else b""
         after, last = bounds
         after = after or prefix
         is_last = False
         shift = 64 - level
         while not is_last:
-            rows, is_last = trees.slice(prefix, after, is_shown=True, last=last)
+            rows, is_last = trees.slice(prefix, after, durable_only=True, last=last)
             found = []
             for key, key_state in rows:
                 position = key_position(key)
-                if position >> shift in tree_nodes and trees.replication_factor(key) == copies and key.startswith(head):
+                if (
+                    position >> shift in tree_nodes
+                    and trees.replication_factor(key) == copies
+                    and key.startswith(store_prefix)
+                ):
                     found.append((key, position, key_state))
             yield found
             if not is_last:
@@ -458,11 +465,10 @@ def _sync_directions(
     """Compare a key with the peer's summary of it, and return two flags: (send its record, fetch its record)."""
     if theirs is None:
         return bool(item), False
-    # with a CRDT, each side may lack updates
     times = codec.version_times(key_state)
-    sends_all = sends_all or is_crdt(visible_body(key_state))
-    if not item:  # R38: do not fetch a settled tombstone again, but fetch any later write
-        return False, not key_state.settled or bool(sends_all) or times != theirs.times
+    ignores_times = bool(sends_all) or is_crdt(visible_body(key_state))  # with a CRDT, each side may lack updates
+    if not item:  # do not fetch a settled tombstone again, but fetch any later write (R38)
+        return False, not key_state.settled or ignores_times or times != theirs.times
     if shorten(item, salt) == theirs.item:
         return False, False
-    return bool(sends_all) or times >= theirs.times, bool(sends_all) or times <= theirs.times
+    return ignores_times or times >= theirs.times, ignores_times or times <= theirs.times

@@ -77,7 +77,7 @@ _BARRIER_META: Final = "trees/barrier"
 _log: Final = logging.getLogger(__name__)
 
 
-class _Lag:
+class _DeferredUpdate:
     """A deferred update of one key in a Merkle tree.
 
     It holds the key's old hash, which is still in the tree, and the versions from which to compute the new hash.
@@ -104,22 +104,23 @@ class _Building:
         self.usage = usage
         self.trees = trees
         self.cursor = b""
+        """The last key that the build has read."""
         self.changes: dict[bytes, tuple[int, int, int]] = {}
         """The changes to keys that the tree build has not reached yet.
 
         Maps a row key to a tuple of (replication factor, hash, size).
         """
 
-    def on_change(self, key: bytes, copies: int, old: int, new: int, size: int, grown: int) -> None:
+    def on_change(self, key: bytes, copies: int, old_hash: int, new_hash: int, size: int, grown_bytes: int) -> None:
         if key <= self.cursor and key not in self.changes:
-            self.apply(key, copies, old, new, grown)
+            self.apply(key, copies, old_hash, new_hash, grown_bytes)
         else:
-            self.changes[key] = (copies, new, size)
+            self.changes[key] = (copies, new_hash, size)
 
-    def apply(self, key: bytes, copies: int, old: int, new: int, grown: int) -> None:
-        if old != new:
-            self.trees[copies].replace(key, old, new)
-            self.usage.on_change(key, old, new, grown)
+    def apply(self, key: bytes, copies: int, old_hash: int, new_hash: int, grown_bytes: int) -> None:
+        if old_hash != new_hash:
+            self.trees[copies].replace(key, old_hash, new_hash)
+            self.usage.on_change(key, old_hash, new_hash, grown_bytes)
 
     def finish(self) -> None:
         for key, (copies, item, size) in self.changes.items():
@@ -147,7 +148,7 @@ class Trees:
         self.bits = max(LEVELS[0], min(BITS_MAX, per_partition.bit_length() - 1))
         self._trees: list[dict[int, MerkleTree] | None] = [None] * config.partitions
         self._building: _Building | None = None
-        self._lags: list[dict[bytes, _Lag]] = [{} for _ in self._trees]
+        self._lags: list[dict[bytes, _DeferredUpdate]] = [{} for _ in self._trees]
         """By partition, the keys whose latest change is not in its tree yet."""
         self.lagging = 0
         self._has_deferred = False
@@ -155,8 +156,11 @@ class Trees:
         self.drifted = 0
         """Number of trees that a rebuild found to differ from their rows, which indicates corruption or a bug."""
         self._owned: list[list[int]] = [[] for _ in self._trees]
+        """By partition, the replication factors at which this node is one of its replicas."""
         self.partitions: list[int] = []
+        """The partitions in which this node replicates at least one range."""
         self._copies: dict[bytes, int] = {}
+        """The replication factor of each declared store."""
         self._copies_default = 0
         self.on_epoch()
 
@@ -177,7 +181,7 @@ class Trees:
         self._copies_default = self._copies[b"default"]
         self.all_copies = sorted(set(self._copies.values()))
         self._is_mixed = len(self.all_copies) > 1
-        has_moved = any(
+        has_new_factors = any(
             before.get(name, default_before) != self._copies.get(name, self._copies_default)
             for name in (*before, *self._copies)
         )
@@ -186,7 +190,8 @@ class Trees:
         for partition, ranges in enumerate(view.ranges):
             owned = [copies for copies in sorted(ranges) if ranges[copies].is_local]
             usage = self._usage.partitions[partition]
-            if has_moved or owned != self._owned[partition] or (has_new_stores and usage and usage.has_others):
+            needs_recount = has_new_stores and usage is not None and usage.has_others
+            if has_new_factors or owned != self._owned[partition] or needs_recount:
                 self._owned[partition] = owned
                 self._trees[partition] = None
                 self._usage.replace(partition, None)
@@ -258,18 +263,18 @@ class Trees:
         if tree is not None and self.lagging and key in self._lags[partition]:
             self.lagging -= 1
             self._lags[partition].pop(key).apply(key, tree)
-        old = item_hash(key, before)
-        new = item_hash(key, after)
-        if old == new or (tree is None and copies not in self._owned[partition]):
+        old_hash = item_hash(key, before)
+        new_hash = item_hash(key, after)
+        if old_hash == new_hash or (tree is None and copies not in self._owned[partition]):
             return
         size = live_size(key, after)
-        grown = size - live_size(key, before)
+        grown_bytes = size - live_size(key, before)
         usage = self._usage.partitions[partition]
         if tree is not None and usage is not None:
-            tree.replace(key, old, new)
-            usage.on_change(key, old, new, grown)
+            tree.replace(key, old_hash, new_hash)
+            usage.on_change(key, old_hash, new_hash, grown_bytes)
         if building is not None and is_building:
-            building.on_change(key, copies, old, new, size, grown)
+            building.on_change(key, copies, old_hash, new_hash, size, grown_bytes)
 
     def _defer(self, partition: int, key: bytes, before: KeyState, after: KeyState) -> bool:
         """Try to defer a key's Merkle tree update, and return whether it was deferred.
@@ -285,18 +290,18 @@ class Trees:
         if lag is None:
             if self.lagging >= LAGGING_MAX:
                 return False
-            lag = self._lags[partition][key] = _Lag(item_hash(key, before))
+            lag = self._lags[partition][key] = _DeferredUpdate(item_hash(key, before))
             self.lagging += 1
         lag.versions = item_versions(after)
         lag.has_overlay = bool(after.overlay)
-        grown = after_bytes - before_bytes
-        if grown and (usage := self._usage.partitions[partition]) is not None:
-            usage.counts(key).add(0, grown, 0)
+        grown_bytes = after_bytes - before_bytes
+        if grown_bytes and (usage := self._usage.partitions[partition]) is not None:
+            usage.counts(key).add(0, grown_bytes, 0)
         self._has_deferred = True
         return True
 
     def tick(self) -> None:
-        """Apply some deferred key changes, so that the trees of an idle node are soon up to date."""
+        """Apply some deferred changes if none was added since the last tick, so that an idle node's trees catch up."""
         left = 0 if self._has_deferred else _IDLE_CATCH_UP
         self._has_deferred = False
         while self.lagging and left > 0:
@@ -360,7 +365,7 @@ class Trees:
         prefix = partition_prefix(partition)
         after = prefix
         while True:
-            rows, is_last = self.slice(prefix, after, is_shown=False)
+            rows, is_last = self.slice(prefix, after, durable_only=False)
             for key, key_state in rows:
                 copies = self.replication_factor(key)
                 building.changes.pop(key, None)
@@ -410,18 +415,18 @@ class Trees:
     # -- reading a partition
 
     def slice(
-        self, prefix: bytes, after: bytes, *, is_shown: bool, last: bytes = b""
+        self, prefix: bytes, after: bytes, *, durable_only: bool, last: bytes = b""
     ) -> tuple[list[tuple[bytes, KeyState]], bool]:
         """Return a tuple of the next few rows of a partition after the key `after`, and whether they are the last ones.
 
-        If `is_shown` is true, only durable state is returned, as required for anything that is sent to a peer (R6). If
+        With `durable_only`, only durable state is returned, as required for anything that is sent to a peer (R6). If
         `last` is given, no key after it is returned.
         """
         start = after + b"\0" if after != prefix else prefix
         end = last + b"\0" if last else prefix + b"\xff"
         if start >= end:
             return [], True
-        return self._registers.scans.some_rows(start, end, SLICE_ROWS, SLICE_BYTES, durable_only=is_shown)
+        return self._registers.scans.some_rows(start, end, SLICE_ROWS, SLICE_BYTES, durable_only=durable_only)
 
     def pause_s(self) -> float:
         """Return the pause between two batches of scanned rows, which grows when the repair budget is throttled."""

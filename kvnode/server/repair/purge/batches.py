@@ -13,7 +13,7 @@ A batch keeps no state on the disk, and is never resumed. A key that leaves it g
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.core.marks import mark
@@ -30,6 +30,25 @@ _REFUSAL_S: Final = 15.0
 
 Item = tuple[bytes, Ballot]
 """A key, and the coordinator's committed ballot for it."""
+
+
+WHOLE_RING: Final = -1
+
+
+class Obstacle(NamedTuple):
+    """What keeps a batch from running."""
+
+    replica: int
+    """The index of the node that the reason describes, or `WHOLE_RING`."""
+    reason: str
+
+
+class Refusal(NamedTuple):
+    """A step that a replica has failed for all keys of a batch."""
+
+    reason: str
+    key_count: int
+    at_s: float
 
 
 class PurgeBatches:
@@ -50,23 +69,20 @@ class PurgeBatches:
         self._clock = clock
         self._on_end = on_end
         self.running: list[Rpc] = []
-        self.refusals: dict[int, tuple[str, int, float]] = {}
-        """For each replica that has just failed a whole step: the reason, the number of keys, and the time."""
+        self.refusals: dict[int, Refusal] = {}
+        """The replicas that have just failed a whole step, by index."""
 
-    def obstacle(self, placement: Placement) -> tuple[int, str]:
-        """Return a replica that keeps a batch from running and the reason, or (-1, "") if it can run (R272).
-
-        If the reason concerns the whole ring, the replica is -1 too.
-        """
+    def obstacle(self, placement: Placement) -> Obstacle | None:
+        """Return what keeps a batch with the replicas of `placement` from running, or None if it can run (R272)."""
         for index in placement.owners:
             if not self._peers.responsive >> index & 1:
-                return index, "is not responding"
+                return Obstacle(index, "is not responding")
             if index != self._view.local and self._peers.nodes[index].version < m.PURGE_STEP_VERSION:
-                return index, "runs release 0.13"
+                return Obstacle(index, "runs release 0.13")
         membership = self._view.membership
         if membership.is_joint:  # streamed data may predate the delete (R42)
-            return -1, "the ring is changing"
-        return -1, "a node is declared dead" if membership.dead else ""
+            return Obstacle(WHOLE_RING, "the ring is changing")
+        return Obstacle(WHOLE_RING, "a node is declared dead") if membership.dead else None
 
     def start(self, placement: Placement, items: list[Item], time_ms: int) -> None:
         """Start a batch of keys that have the replicas of `placement`, with a ballot of the time `time_ms`."""
@@ -79,7 +95,7 @@ class PurgeBatches:
         for rpc in [each for each in self.running if each.pending & ~self._peers.responsive]:
             rpc.expire()
         if self.refusals:
-            self.refusals = {index: each for index, each in self.refusals.items() if each[2] + _REFUSAL_S > now_s}
+            self.refusals = {index: each for index, each in self.refusals.items() if each.at_s + _REFUSAL_S > now_s}
 
     def _run(self, rpc: Rpc, placement: Placement, items: list[Item], time_ms: int) -> Steps:
         failed = yield from self._purge(rpc, placement, items, time_ms)
@@ -98,7 +114,7 @@ class PurgeBatches:
         failed: dict[bytes, int] = {}
         for step, replicas in self._plan(placement):
             # A replica may have come back with release 0.13, which would close the link.
-            if self.obstacle(placement)[1]:
+            if self.obstacle(placement) is not None:
                 failed.update({key: m.PURGE_LATER for key, _ in items})
                 break
             rpc.send(replicas, self._clock.monotonic_s() + _TIMEOUT_S, m.PurgeStep, step, ballot, items)
@@ -131,5 +147,5 @@ class PurgeBatches:
             reason = reply.reason[:100]
         elif isinstance(reply, m.Refused):
             reason = f"refuses writes ({reply.text[:100]})"
-        self.refusals[index] = (reason, count, self._clock.monotonic_s())
+        self.refusals[index] = Refusal(reason, count, self._clock.monotonic_s())
         return bytes([m.PURGE_LATER]) * count

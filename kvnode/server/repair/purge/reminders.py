@@ -1,4 +1,4 @@
-"""Keep the due index complete for the keys that this node purges, and small (R254).
+"""Decide which keys this node lists in its due index, so that the purge finds each dead key in time (R254).
 
 Suppose that a session is written with a TTL until noon. Its first responsive replica adds an entry for noon. A renewal
 until three o'clock adds nothing: the scheduler takes the key at noon, reads the row, and has it added again.
@@ -61,18 +61,19 @@ class Reminders:
         """The age of a batch's ballot. Every replica's majority time has reached it, and puts are newer (R272)."""
         self.caused_checks = 0
         """How many checks the latest writes will need. The scheduler turns them into tokens (R230)."""
-        self._roles = (self._view.epoch, -1)
-        """The epoch, and the bitmask of the nodes that are preferred as purgers."""
-        self._led: set[tuple[bytes, int]] = set()
+        self._epoch = self._view.epoch
+        self._healthy = -1
+        """The bitmask of the nodes that respond and are not degraded. It has all bits until the first tick."""
+        self._own_ranges: set[tuple[bytes, int]] = set()
         """The keys that this node purges, each as a partition's prefix and a number of replicas."""
-        self._rebuilt_after = walker.next_full_walk
+        self._rebuild_ends_at_walk = walker.next_full_walk
         """The value of `full_walks` that ends the running rebuild, or 0."""
         self._next_rebuild_s = clock.monotonic_s() + _REBUILD_S
         self._needs_rebuild = False
         self._refused = 0
-        self._pruned: str | None = None
+        self._pruned_up_to: str | None = None
         """The name up to which the outdated entries are removed, or None if all of them are."""
-        self._cleaned: str | None = None
+        self._cleaned_up_to: str | None = None
         """The same for the times of late commits."""
         self._flush_s = 0.0
 
@@ -81,11 +82,10 @@ class Reminders:
 
         Nodes may disagree about that. Of two batches, one then preempts the other.
         """
-        preferred = self._roles[1]
         for index in placement.owners:
             if index == self._view.local:
                 return placement.is_local
-            if preferred >> index & 1:
+            if self._healthy >> index & 1:
                 break
         return False
 
@@ -127,25 +127,29 @@ class Reminders:
     @property
     def is_incomplete(self) -> bool:
         """Whether the index may lack keys that are not overdue, so that a walk must add all that it finds."""
-        return self._rebuilt_after > 0 or self._needs_rebuild
+        return self._rebuild_ends_at_walk > 0 or self._needs_rebuild
 
     def follow_roles(self) -> list[bytes]:
         """Adapt to a change of the ring or of a peer's health, and return the partitions that this node has gained."""
         view = self._view
-        roles = (view.epoch, self._peers.responsive & ~self._peers.health_table.avoided)
-        if roles == self._roles:
+        healthy = self._peers.responsive & ~self._peers.health_table.avoided
+        is_new_epoch = view.epoch != self._epoch  # it may also bring another `gc_grace` or budget
+        if not is_new_epoch and healthy == self._healthy:
             return []
-        is_new_epoch = roles[0] != self._roles[0]  # it may also bring another `gc_grace` or budget
-        self._roles = roles
-        led = {
-            (each.prefix, count) for by_count in view.ranges for count, each in by_count.items() if self.is_purger(each)
+        self._epoch = view.epoch
+        self._healthy = healthy
+        ranges_before = self._own_ranges
+        self._own_ranges = {
+            (placement.prefix, replicas)
+            for by_replicas in view.ranges
+            for replicas, placement in by_replicas.items()
+            if self.is_purger(placement)
         }
-        before, self._led = self._led, led
         if not self._walker.has_begun:  # the first walk adds all keys anyway
             self._index.begin_rebuild()
             return []
-        self._needs_rebuild = self._needs_rebuild or is_new_epoch or led != before
-        return sorted({prefix for prefix, _ in led - before})
+        self._needs_rebuild = self._needs_rebuild or is_new_epoch or self._own_ranges != ranges_before
+        return sorted({prefix for prefix, _ in self._own_ranges - ranges_before})
 
     def tick(self, now_s: float) -> None:
         """Write the added keys, and advance a rebuild."""
@@ -155,21 +159,24 @@ class Reminders:
         if self._index.refused > self._refused or now_s >= self._next_rebuild_s:
             self._refused = self._index.refused
             self._needs_rebuild = True
-        if not self._engine.has_reserve:
-            return
-        if self._rebuilt_after:
-            if self._walker.full_walks >= self._rebuilt_after:
-                self._rebuilt_after = 0
-                self._pruned = self._cleaned = ""
-        elif self._pruned is not None:
-            self._pruned = self._index.prune(self._pruned) or None
-        elif (cleaned := self._cleaned) is not None:
+        if self._engine.has_reserve:
+            self._advance_rebuild(now_s)
+
+    def _advance_rebuild(self, now_s: float) -> None:
+        """Do one step of the cycle: await the walk, prune the index, clean up the late commits, and begin again."""
+        if self._rebuild_ends_at_walk:
+            if self._walker.full_walks >= self._rebuild_ends_at_walk:
+                self._rebuild_ends_at_walk = 0
+                self._pruned_up_to = self._cleaned_up_to = ""
+        elif self._pruned_up_to is not None:
+            self._pruned_up_to = self._index.prune(self._pruned_up_to) or None
+        elif (cleaned := self._cleaned_up_to) is not None:
             grace_ms = max([self._view.settle_after_ms_in(store) for store in self._view.stores.values()])
             old_ms = self._clock.wall_ms() - self.lag_ms - grace_ms
-            self._cleaned = self._late_commits.clean_up(cleaned, old_ms) or None
+            self._cleaned_up_to = self._late_commits.clean_up(cleaned, old_ms) or None
         elif self._needs_rebuild:
             mark("due-index-rebuilt")
             self._needs_rebuild = False
             self._next_rebuild_s = now_s + _REBUILD_S
             self._index.begin_rebuild()
-            self._rebuilt_after = self._walker.walk_again(now_s + WALK_AFTER_S)
+            self._rebuild_ends_at_walk = self._walker.walk_again(now_s + WALK_AFTER_S)

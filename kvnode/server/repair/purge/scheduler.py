@@ -30,7 +30,7 @@ from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.ring_change import may_coordinate
 from kvnode.server.coordinator.strong.rounds import Strong
-from kvnode.server.repair.purge.batches import Item, PurgeBatches
+from kvnode.server.repair.purge.batches import WHOLE_RING, Item, PurgeBatches
 from kvnode.server.repair.purge.due_index import DueIndex
 from kvnode.server.repair.purge.reminders import WALK_AFTER_S, Reminders
 from kvnode.server.repair.row_walker import INTERVAL_S, RowWalker
@@ -96,9 +96,9 @@ class Purge:
         self._budget = budget
         self._clock = clock = runtime.clock
         self._timers = runtime.timers
-        self._share = max(1, limits.purge_keys_max // 4)
+        self._keys_max = max(1, limits.purge_keys_max // 4)
         """The limit on each of these: added keys, remembered keys, taken keys, and keys in batches or rounds."""
-        self.index = DueIndex(engine, incarnation, self._share)
+        self.index = DueIndex(engine, incarnation, self._keys_max)
         self._busy: set[bytes] = set()
         """The keys that are in a batch or a round."""
         self.reminders = Reminders(rpcs.peers, engine, self.index, registers.late_commits, walker, clock, self._busy)
@@ -108,6 +108,7 @@ class Purge:
         self._taken_ms = 0
         """The time of the earliest entry that those keys came from. No entry before it is left."""
         self._blocked: dict[tuple[bytes, int], _Blocked] = {}
+        """The tombstones that wait for a replica, by the prefix of their partition and their number of replicas."""
         self._rounds = self._rounds_bytes = 0
         self._tokens = 0.0
         self._ticked_s = self._rests_until_s = clock.monotonic_s()
@@ -128,9 +129,8 @@ class Purge:
         placement = self._view.of_key(key)
         now_ms = self._clock.wall_ms()
         if not self.reminders.is_purger(placement):
-            if (
-                key_state.settled and placement.is_local
-            ):  # it may be the last copy, unless a batch is about to remove it
+            # A settled tombstone may be the last copy, unless a batch is about to remove it.
+            if key_state.settled and placement.is_local:
                 self.reminders.remind(key, now_ms + _RETRY_MS, now_ms)
             return False
         due_ms = self.reminders.due_ms(placement.store, key_state)
@@ -146,9 +146,12 @@ class Purge:
 
     # -- tombstones that wait for a replica
 
+    def _can_batch(self, placement: Placement) -> bool:
+        return self._batches.obstacle(placement) is None
+
     def _must_wait(self, placement: Placement, key_state: KeyState) -> bool:
         """Return whether nothing can be done for a due row until a batch can run."""
-        if key_state.overlay or not key_state.committed.is_tombstone or not self._batches.obstacle(placement)[1]:
+        if key_state.overlay or not key_state.committed.is_tombstone or self._can_batch(placement):
             return False
         # A replica that has missed the settle step still holds the value, which a placeholder frees (R271).
         return not key_state.settled or self._view.membership.is_joint
@@ -168,9 +171,10 @@ class Purge:
     def _unblock(self, now_s: float) -> None:
         for place, blocked in list(self._blocked.items()):
             placement = self._view.of_key(blocked.key)
-            if not (self.reminders.is_purger(placement) and self._batches.obstacle(placement)[1]):
+            if not self.reminders.is_purger(placement) or self._can_batch(placement):
                 del self._blocked[place]
-                self._walk(place[0], now_s)
+                prefix, _ = place
+                self._walk(prefix, now_s)
 
     # -- starting work
 
@@ -187,10 +191,10 @@ class Purge:
         self._tokens = min(self._tokens + earned, max(earned, float(saved_max)))
         self.reminders.caused_checks = 0
         self._ticked_s = now_s
-        self._go_on()
+        self._check_due_keys()
 
-    def _go_on_soon(self) -> None:
-        """Go on in a later loop iteration, so that several completions in this one need only one pass."""
+    def _check_due_keys_soon(self) -> None:
+        """Check keys in a later loop iteration, so that several completions in this one need only one pass."""
         if not self._is_armed:
             self._is_armed = True
             self._timers.call_soon(self._on_armed)
@@ -198,12 +202,12 @@ class Purge:
     def _on_armed(self) -> None:
         self._is_armed = False
         if not self._rpcs.is_stopped:
-            self._go_on()
+            self._check_due_keys()
 
     def _late_ms(self, now_ms: int) -> int:
         return max(0, now_ms - self._taken_ms) if self._due else 0
 
-    def _go_on(self) -> None:
+    def _check_due_keys(self) -> None:
         """Check up to one batch of due keys, as far as the pace and the limits allow."""
         now_ms = self._clock.wall_ms()
         if not self._due:
@@ -213,7 +217,7 @@ class Purge:
         is_resting = self._clock.monotonic_s() < self._rests_until_s
         if is_resting or len(self._batches.running) >= width:
             return
-        count = min(_BATCH_KEYS, self._share - len(self._busy))
+        count = min(_BATCH_KEYS, self._keys_max - len(self._busy))
         rounds_max = width * _ROUNDS
         if not self._budget.is_idle and self._engine.writable:
             count = min(count, int(self._tokens))
@@ -222,7 +226,7 @@ class Purge:
             checked = self._check_some(count, rounds_max, now_ms)
         self._tokens = max(0.0, self._tokens - checked)
         if checked and not self._registers.loads.is_full:
-            self._go_on_soon()
+            self._check_due_keys_soon()
 
     def _check_some(self, count: int, rounds_max: int, now_ms: int) -> int:
         """Check up to `count` due keys, start their batches, and return the number of keys."""
@@ -270,7 +274,7 @@ class Purge:
             is_ripe = not key_state.overlay and ripe_at_ms + reminders.lag_ms <= now_ms
             # `pop` relies on the tombstone of a computation's expired marker for a whole grace period (R206).
             needs_tombstone = not key_state.committed.is_tombstone and is_queue_key(key.decode("latin-1"))
-            if is_ripe and not needs_tombstone and not self._batches.obstacle(placement)[1]:
+            if is_ripe and not needs_tombstone and self._can_batch(placement):
                 return True
             self._run_round(key, placement, key_state, now_ms)
         return False
@@ -297,7 +301,7 @@ class Purge:
             mark("purge-round-fails")
         self._end_round(key, size_bytes)
         self._check_again(key, self._registers.known(key), _RETRY_MS if result.code else _RETRY_MS // 3)
-        self._go_on_soon()
+        self._check_due_keys_soon()
 
     def _check_again(self, key: bytes, key_state: KeyState, after_ms: int) -> None:
         """Have a key checked when it is due, but not within `after_ms`, so that no attempt follows another at once."""
@@ -317,12 +321,13 @@ class Purge:
             for key, ballot in items:
                 self._busy.discard(key)
                 if key in failed:
-                    self._on_left(key, failed[key], is_unchanged=self._registers.known(key).committed_ballot == ballot)
+                    is_unchanged = self._registers.known(key).committed_ballot == ballot
+                    self._on_dropped_out(key, failed[key], is_unchanged=is_unchanged)
                 elif (register := self._registers.peek(key)) is not None:
                     self._check_again(key, register.latest, 0)  # a new entry was ignored if it came due meanwhile
-        self._go_on_soon()
+        self._check_due_keys_soon()
 
-    def _on_left(self, key: bytes, outcome: int, *, is_unchanged: bool) -> None:
+    def _on_dropped_out(self, key: bytes, outcome: int, *, is_unchanged: bool) -> None:
         """Handle a key that has dropped out of its batch."""
         placement = self._view.of_key(key)
         key_state = self._registers.known(key)
@@ -338,22 +343,27 @@ class Purge:
 
     def stats(self) -> TombstoneStatus:
         """Return the tombstone fields of STATUS."""
-        waits = [(index, reason, count) for index, (reason, count, _) in self._batches.refusals.items()]
-        waits += [(*self._batches.obstacle(self._view.of_key(it.key)), it.count) for it in self._blocked.values()]
+        waits = [(index, each.reason, each.key_count) for index, each in self._batches.refusals.items()]
+        blocked_keys = sum([each.key_count for each in self._batches.refusals.values()])
+        for blocked in self._blocked.values():
+            blocked_keys += blocked.count
+            obstacle = self._batches.obstacle(self._view.of_key(blocked.key))
+            if obstacle is not None:
+                waits.append((obstacle.replica, obstacle.reason, blocked.count))
         waits_for: dict[str, int] = {}
         reasons: set[str] = set()
         for index, reason, count in waits:
-            if index >= 0:
+            if index == WHOLE_RING:
+                reasons.add(reason)
+            else:
                 name = self._view.names[index]
                 waits_for[name] = waits_for.get(name, 0) + count
                 reasons.add(f"{name} {reason}")
-            elif reason:
-                reasons.add(reason)
         return {
             "waiting": len(self._due) + len(self._busy) + self.index.added_count,
             "purged": self.purged,
             "late_s": self._late_ms(self._clock.wall_ms()) / 1000,
-            "blocked": sum([count for _, _, count in waits]),
+            "blocked": blocked_keys,
             "blocked_because": sorted(reasons),
             "waits_for": waits_for,
             "overflowed": self.index.refused,

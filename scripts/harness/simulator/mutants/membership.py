@@ -343,7 +343,7 @@ def purge_runs_during_joint_ring(patch: Patcher) -> None:
         old = placement.voters.old.members
         return [(step, tuple(at for at in replicas if old >> at & 1)) for step, replicas in plan(self, placement)]
 
-    patch.setattr(PurgeBatches, "obstacle", lambda self, placement: (-1, ""))
+    patch.setattr(PurgeBatches, "obstacle", lambda self, placement: None)
     patch.setattr(PurgeBatches, "_plan", old_only)
 
 

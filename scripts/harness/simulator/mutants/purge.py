@@ -22,7 +22,7 @@ from kvnode.server.coordinator import optimistic_reads
 from kvnode.server.coordinator.eventual import read_fanout, reads
 from kvnode.server.repair.anti_entropy import responder
 from kvnode.server.repair.purge import scheduler, steps
-from kvnode.server.repair.purge.batches import PurgeBatches
+from kvnode.server.repair.purge.batches import WHOLE_RING, Obstacle, PurgeBatches
 from kvnode.server.repair.purge.due_index import DueIndex
 from kvnode.server.repair.purge.reminders import Reminders
 from kvnode.server.repair.purge.scheduler import Purge
@@ -129,7 +129,8 @@ def purge_skips_unreachable_replicas(patch: Patcher) -> None:
         up = self._peers.up
         return [(step, tuple(at for at in replicas if up >> at & 1)) for step, replicas in plan(self, placement)]
 
-    patch.setattr(PurgeBatches, "obstacle", lambda self, placement: (-1, "joint" * self._view.membership.is_joint))
+    joint = Obstacle(WHOLE_RING, "joint")
+    patch.setattr(PurgeBatches, "obstacle", lambda self, placement: joint if self._view.membership.is_joint else None)
     patch.setattr(PurgeBatches, "_plan", reachable)
 
 

@@ -205,10 +205,13 @@ def test_repeated_bursts_of_scattered_deletes_hasten_one_search_in_a_minute(monk
 def test_a_steady_stream_of_scattered_deletes_is_no_bulk_delete(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(3000, partitions=1).after_first_walk()
     searched_s = []
-    on_ended = RowWalker._on_search_ended
-    monkeypatch.setattr(
-        RowWalker, "_on_search_ended", lambda *given: searched_s.append(bench.now_s) or on_ended(*given)
-    )
+    on_ended = row_walker._GapSearch.on_ended
+
+    def note_end(*given: object, is_complete: bool) -> None:
+        searched_s.append(bench.now_s)
+        on_ended(*given, is_complete=is_complete)
+
+    monkeypatch.setattr(row_walker._GapSearch, "on_ended", note_end)
     for _ in range(30):
         for key in bench.keys[::10]:
             bench.walker.on_change(key, row(1), TOMBSTONE)

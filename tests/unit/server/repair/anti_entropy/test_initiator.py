@@ -251,7 +251,7 @@ def test_slice_byte_limit_counts_all_parts_of_a_row(monkeypatch: pytest.MonkeyPa
     world.run()
     own, after, slices, is_last = world.hosts[0].node.background.trees, prefix, [], False
     while not is_last:
-        rows, is_last = own.slice(prefix, after, is_shown=False)
+        rows, is_last = own.slice(prefix, after, durable_only=False)
         after = rows[-1][0]
         slices.append(len(rows))
     assert slices == [3, 3, 3, 1]

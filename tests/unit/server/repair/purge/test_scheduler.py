@@ -27,7 +27,7 @@ from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
 from kvnode.core.model.version import ballot_make, ballot_ms
 from kvnode.server import messages as m
 from kvnode.server.cluster.repair_budget import BYTES_PER_S
-from kvnode.server.repair import proposal_resolver
+from kvnode.server.repair import below_floor
 from kvnode.server.repair.purge.scheduler import Purge
 
 STEPS = [m.PURGE_PROMISE, m.PURGE_SETTLE, m.PURGE_REMOVE]
@@ -541,7 +541,7 @@ def test_record_below_a_floor_is_repaired_regardless_of_size(value_bytes: int) -
 def test_records_below_a_floor_are_repaired_in_batches_from_a_bounded_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(proposal_resolver, "_BELOW_MAX", 40)
+    monkeypatch.setattr(below_floor, "_KEYS_MAX", 40)
     world, a, _b, c = purge_world(deleted=False, put_first=False)
     for number in range(60):
         put(world, b"v", a, f"k{number}")
@@ -552,10 +552,10 @@ def test_records_below_a_floor_are_repaired_in_batches_from_a_bounded_queue(
         world.post(c, a, m.BelowFloor(world.row_key(f"k{number}"), ballot_make(1 << 40, 9, 1, 1)))
     world.run()
     assert rounds.messages == []
-    assert len(world.hosts[a].node.background.resolver._below) == 40
+    assert len(world.hosts[a].node.background.below_floor._queued) == 40
     world.run(5.0)
     assert len({message.key for _, _, message in rounds.messages}) == 40
-    assert not world.hosts[a].node.background.resolver._below
+    assert not world.hosts[a].node.background.below_floor._queued
 
 
 @pytest.mark.sampled(2)
