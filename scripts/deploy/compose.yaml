@@ -2,7 +2,17 @@
 #   docker compose up --detach --wait
 #   docker compose exec kvnode-0 kvnode status
 # The containers mount this directory, because a mount of cluster.toml alone misses an edit that replaces the file.
-# They can read all of it, and SELinux relabels all of it, so give a copy of this file a directory of its own.
+# They can read all of it, and SELinux relabels all of it, so give a copy of this file a directory of its own. That must
+# be readable by user 10001, and have a subdirectory certs. The health check needs port = 9401 in [metrics].
+#
+# No port is published, because a client must reach every node by its name. Attach your application's container to the
+# network kvnode_default, and connect to kvnode-0.kvnode,kvnode-1.kvnode,kvnode-2.kvnode with a user's token and ca.pem:
+#   docker compose cp kvnode-0:/etc/kvnode/certs/ca.pem .
+# After you edit cluster.toml, reload each of the three nodes:
+#   docker compose exec kvnode-0 sh -c 'kill -HUP 1'
+# To renew the certificates that are close to expiry:
+#   docker compose run --rm certs
+# `docker compose down --volumes` also deletes the data and the certificates.
 name: kvnode
 
 x-container: &container

@@ -16,12 +16,10 @@ from __future__ import annotations
 
 import os
 import re
-import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -173,11 +171,8 @@ class Terminal:
 
 @pytest.fixture
 def terminal(tmp_path: Path) -> Iterator[Terminal]:
-    """A terminal for one page. Any cluster or follower that the page leaves running is stopped."""
+    """A terminal for one page. Any cluster that the page leaves running is stopped."""
     yield Terminal(tmp_path)
-    for file in tmp_path.glob("clone/follower.pid"):
-        with suppress(ProcessLookupError):
-            os.kill(int(file.read_text()), signal.SIGTERM)
     for directory, _, _ in list(os.walk(tmp_path)):
         if statefile.is_supervised(Path(directory)):
             kvnode("down", "--data-dir", directory)

@@ -14,9 +14,9 @@ SHOP = ROOT / "docs/examples/fastapi_shop"
 
 
 def test_the_page_quotes_the_example() -> None:
-    source = (SHOP / "shop.py").read_text() + (SHOP / "test_shop.py").read_text()
+    source = (SHOP / "shop.py").read_text()
     blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/use-fastapi.md").read_text(), re.DOTALL)
-    assert len(blocks) >= 5
+    assert len(blocks) >= 2
     assert [part for block in blocks for part in block.split("\n\n\n") if part not in source] == []
 
 

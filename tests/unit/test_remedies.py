@@ -58,6 +58,10 @@ MESSAGES = (
     "were not restored from the same backup and cluster file",
     "the machine was restarted while DIRECTORY was in use",
     "a lock needs a key of its own",
+    "connection refused by ADDRESS (is the node up?)",
+    "rejects further clients",
+    "most clocks were set back",
+    "the cluster's date is ... ahead of the clocks",
 )
 """Further messages that name their remedy, and so have no entry on the page. They are written as entries are."""
 SUBJECTS = "it|the|strong|no|and|background|anti-entropy|cluster|reads|according"
