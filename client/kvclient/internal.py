@@ -39,8 +39,8 @@ from kvclient.net.routing.routing_table import Table
 from kvclient.operation_ids import BackdatedId
 from kvclient.ops.listings import folders
 from kvclient.ops.listings.all_replicas import AllReplicas
-from kvclient.ops.listings.count_and_delete import reporting_progress
 from kvclient.ops.listings.glob import Glob
+from kvclient.ops.listings.progress import reporting_progress
 from kvclient.ops.locks.lock import is_lock
 from kvclient.ops.requests.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
 from kvclient.ops.requests.write_attempts import cause_of_doubt

@@ -84,7 +84,7 @@ async def test_a_page_passes_uncorrected_only_if_no_row_needs_a_correction(monke
         monkeypatch.setattr(general, "_are_current", lambda rows: False)
         for each in (quick, general):
             monkeypatch.setattr(each, "_read", read)
-        assert quick.doubted(rows) == general.doubted(rows)
+        assert quick.blank_outdated(rows) == general.blank_outdated(rows)
         assert await quick.corrected(rows, values=True) == await general.corrected(rows, values=True)
 
 

@@ -10,7 +10,7 @@ import pytest
 import kvclient
 from kvclient import Delete, Put, QuorumUnreachable
 from kvclient.consistency import ONE_REPLICA, READ_QUORUM
-from kvclient.ops.listings import delete_listing
+from kvclient.ops.listings import delete_listing, node_listings
 from kvclient.ops.listings.own_writes import OwnWrites
 from kvclient.store.prefixes import PrefixCalls
 from kvclient.testing import Simulator
@@ -171,7 +171,7 @@ async def test_listings_with_different_pages_are_joined_by_key():
         for page in pages:
             yield [(key, b"") for key in page]
 
-    joined = delete_listing.aligned([listing("ab", "", "cf"), listing(), listing("bcde", "g")])
+    joined = node_listings.aligned([listing("ab", "", "cf"), listing(), listing("bcde", "g")])
     ranges = [["".join(key for key, _ in rows) for rows in each] async for each in joined]
     assert ranges == [["ab", "", "b"], ["c", "", "cde"], ["f", "", ""], ["", "", "g"]]
 

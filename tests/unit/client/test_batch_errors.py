@@ -4,7 +4,7 @@ import pytest
 
 import kvclient
 import kvclient.sync
-from kvclient.ops.listings import count_and_delete
+from kvclient.ops.listings import delete_batches
 from kvclient.ops.requests.first_error import raise_write_error
 
 ROWS = {"good": 1.0, "bad": float("nan")}
@@ -57,13 +57,13 @@ def test_an_unknown_outcome_of_any_key_is_not_hidden() -> None:
 async def test_a_listing_that_fails_after_deletes_makes_delete_prefix_partial(pages, outcome) -> None:
     async def listed():
         for _ in range(pages):
-            yield dict.fromkeys(map(str, range(count_and_delete.BATCH_KEYS)), b"")
+            yield dict.fromkeys(map(str, range(delete_batches.BATCH_KEYS)), b"")
         raise kvclient.QuorumUnreachable("no quorum")
 
     async def delete(page):
         pass
 
     with pytest.raises(kvclient.QuorumUnreachable) as raised:
-        await count_and_delete.delete_pages(listed(), delete, set())
+        await delete_batches.delete_pages(listed(), delete, set())
     assert raised.value.outcome == outcome
     assert str(raised.value) == "no quorum" + pages * "; however, the call has changed other keys"

@@ -16,7 +16,7 @@ from kvclient.item import Item, item_from_body
 from kvclient.net.connections.connection import NodeConnection
 from kvclient.net.connections.replies import UNSENT, Reply
 from kvclient.net.routing.pool import ConnectionPool
-from kvclient.ops.listings.delete_listing import aligned, holdings
+from kvclient.ops.listings.node_listings import aligned, holdings
 from kvclient.ops.listings.own_writes import Row
 from kvclient.ops.listings.scan_reader import ScanReader, read_quorum
 from kvclient.ops.requests.retry import make_error
@@ -134,24 +134,24 @@ class AllReplicas:
         if self._pool.table is not self._table and self._pool.table.ring != self._table.ring:
             return None
         bodies = [rows[key] for rows in listings.values() if key in rows]
-        witnesses = self._replicas if len(bodies) >= self._replicas else self._witnesses(key)
-        if witnesses is None:
+        listers = self._replicas if len(bodies) >= self._replicas else self._listers_of(key)
+        if listers is None:
             return None
         if not bodies:
             return _NO_BODY
         is_decided = bodies[0] != _NO_BODY  # a listing has no body for a key with an undecided proposal
-        return bodies[0] if is_decided and bodies.count(bodies[0]) == witnesses else None
+        return bodies[0] if is_decided and bodies.count(bodies[0]) == listers else None
 
-    def _witnesses(self, key: str) -> int | None:
+    def _listers_of(self, key: str) -> int | None:
         """Return how many of the key's replicas have listed its partition, or None if they may not speak for all."""
         partition = self._table.partition(f"{self._store}\0{key}".encode())
         owners = self._table.owner_names(partition, self._replicas)
         unlisted = [node for node in owners if partition not in self._listed.get(node, ())]
-        witnesses = len(owners) - len(unlisted)
+        listers = len(owners) - len(unlisted)
         if owners and not unlisted:
-            return witnesses
+            return listers
         can_ask_another = any(link.name in unlisted for link in self._pool.router.owners(partition, self._replicas))
-        if can_ask_another or witnesses < self._quorum:
+        if can_ask_another or listers < self._quorum:
             return None
         self.missed.update(unlisted)
-        return witnesses
+        return listers

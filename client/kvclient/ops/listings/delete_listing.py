@@ -9,23 +9,20 @@ A pattern never leaves the client. Nodes get one delete for each matching key, s
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from bisect import bisect_right
-from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
-from operator import itemgetter
 
-from kvclient import tasks
 from kvclient.consistency import ONE_REPLICA, ReadPlan
 from kvclient.errors import KvError
 from kvclient.item import Item
 from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.listings import scan as scans
-from kvclient.ops.listings.count_and_delete import Exists, Page
+from kvclient.ops.listings.counting import Exists
+from kvclient.ops.listings.delete_batches import Page
 from kvclient.ops.listings.glob import Glob
+from kvclient.ops.listings.node_listings import aligned, holdings
 from kvclient.ops.listings.own_writes import OwnWrites, Row
 from kvclient.ops.requests.batch import each
 from kvclient.ops.requests.first_error import raise_first_error
@@ -91,14 +88,13 @@ async def _to_delete(
     which may include keys that the scan missed. `complete` says that the scan has compared several replicas.
     """
     page = {key: b"" for key, header in scanned if header} if complete else dict(scanned)
-    copies: dict[str, list[bytes]] = {key: [] for key, _ in scanned}
-    for rows in by_node:
-        for key, header in rows:
-            copies.setdefault(key, []).append(header)
+    copies = _headers_by_key(scanned, by_node)
     page = {key: stamp for key, stamp in page.items() if not _may_be_deleted(own, key, copies[key])}
-    newest = {key: _newest(set(headers)) for key, headers in copies.items() if key not in page or len(set(headers)) > 1}
+    # The scan alone has not decided these keys, or the nodes have different versions of them.
+    disputed = [key for key, headers in copies.items() if key not in page or len(set(headers)) > 1]
     doubtful = {}
-    for key, version in newest.items():
+    for key in disputed:
+        version = _newest(set(copies[key]))
         if version != NO_VERSION and own.is_ordered:
             own.note(key, version)
         if key in page:
@@ -109,6 +105,15 @@ async def _to_delete(
             doubtful[key] = version
     found = raise_first_error(await each(doubtful, partial(_needs_delete, own, exists, doubtful, complete)))
     return page | {key: b"" for key in doubtful if found[key]}
+
+
+def _headers_by_key(scanned: list[Row], by_node: list[list[Row]]) -> dict[str, list[bytes]]:
+    """Return the headers that the nodes list for each key. A key that only the scan has found has none."""
+    headers: dict[str, list[bytes]] = {key: [] for key, _ in scanned}
+    for rows in by_node:
+        for key, header in rows:
+            headers.setdefault(key, []).append(header)
+    return headers
 
 
 async def _needs_delete(own: OwnWrites, exists: Exists, listed: dict[str, Version], complete: bool, key: str) -> bool:
@@ -150,16 +155,6 @@ def _newest(headers: set[bytes]) -> Version:
     return max((body_version(header) for header in visible if header), default=NO_VERSION)
 
 
-def holdings(pool: ConnectionPool, store: str, prefix: str) -> dict[str, list[int]]:
-    """Return, for each usable node, the partitions that it replicates and that may have keys under `prefix`."""
-    replicas = pool.table.settings(store).replicas
-    held: dict[str, list[int]] = defaultdict(list)
-    for first, group in pool.table.grouped(pool.table.prefix_partitions(store, prefix)).items():
-        for link in pool.router.owners(first, replicas):
-            held[link.name] += group
-    return held
-
-
 async def _listed_by(
     pool: ConnectionPool, node: str, store: str, prefix: str, timeout_s: float, partitions: list[int]
 ) -> AsyncGenerator[list[Row]]:
@@ -169,24 +164,3 @@ async def _listed_by(
                 yield rows
     except KvError as error:
         _log.warning("delete_prefix may leave keys of store %r that only %s has: %s", store, node, error)
-
-
-async def aligned(listings: Sequence[AsyncIterator[list[Row]]]) -> AsyncGenerator[list[list[Row]]]:
-    """Advance through sorted `listings` together. Each step yields every listing's rows for the same range of keys."""
-    buffers: list[list[Row]] = [[] for _ in listings]
-
-    async def fill(at: int) -> None:
-        while not buffers[at] and (rows := await anext(listings[at], None)) is not None:
-            buffers[at] = rows
-
-    while True:
-        empty = [at for at, rows in enumerate(buffers) if not rows]
-        for result in await asyncio.gather(*map(tasks.start, map(fill, empty)), return_exceptions=True):
-            if result is not None:
-                raise result
-        if not any(buffers):
-            return
-        last = min(rows[-1][0] for rows in buffers if rows)
-        counts = [bisect_right(rows, last, key=itemgetter(0)) for rows in buffers]
-        yield [rows[:count] for rows, count in zip(buffers, counts, strict=True)]
-        buffers[:] = [rows[count:] for rows, count in zip(buffers, counts, strict=True)]

@@ -48,7 +48,7 @@ class OwnWrites:
         self._plan = plan if plan.is_session else ONE_REPLICA
         self._timeout_s = timeout_s
         self._has_failed = False
-        self.settles_all = False
+        self.rereads_all_undecided = False
         """Whether every key with a write in progress is read again, even if the caller has not used it (R215)."""
         self.is_ordered = context.router.table.settings(store).type == "value"
         """Whether the store's versions can be compared. It is False for a CRDT store."""
@@ -83,7 +83,7 @@ class OwnWrites:
                 return False
         return True
 
-    def doubted(self, rows: list[Row]) -> list[Row]:
+    def blank_outdated(self, rows: list[Row]) -> list[Row]:
         """Return the `rows` of a quorum scan, with an empty value wherever the caller has already seen a newer version.
 
         An empty value tells the scan to read that key again strongly.
@@ -97,7 +97,7 @@ class OwnWrites:
 
         A row is reread if the caller has seen a newer version of its key. It is also reread if the caller has used the
         key and a write to it is in progress. If a read fails, its row is returned as scanned, and later pages of the
-        scan are no longer reread. With `settles_all`, the read's error is raised instead.
+        scan are no longer reread. With `rereads_all_undecided`, the read's error is raised instead.
         """
         if self._are_current(rows):
             return rows
@@ -106,7 +106,7 @@ class OwnWrites:
         for key, body in rows:
             if body.startswith(UNDECIDED_MARK):
                 bodies[key] = body.removeprefix(UNDECIDED_MARK)
-                if self.settles_all or self.version(key) != NO_VERSION:
+                if self.rereads_all_undecided or self.version(key) != NO_VERSION:
                     doubtful.append(key)
             elif self.is_outdated(key, body):
                 doubtful.append(key)
@@ -116,7 +116,7 @@ class OwnWrites:
 
     async def _read(self, keys: list[str], *, values: bool) -> dict[str, bytes]:
         context = self._context
-        reads_s = self._timeout_s if self.settles_all else min(self._timeout_s, READS_S_MAX)
+        reads_s = self._timeout_s if self.rereads_all_undecided else min(self._timeout_s, READS_S_MAX)
         until_s = context.loop.time() + reads_s
 
         async def one(key: str) -> bytes:
@@ -127,7 +127,7 @@ class OwnWrites:
 
         results = await each(keys, one)
         if errors := [result for result in results.values() if isinstance(result, KvError)]:
-            if self.settles_all:  # W + R > N promises every acknowledged write, so a stale row would be wrong
+            if self.rereads_all_undecided:  # W + R > N promises every acknowledged write, so a stale row would be wrong
                 raise errors[0]
             self._has_failed = True
             _log.warning("a scan or count of store %r may miss this client's latest writes: %s", self._store, errors[0])

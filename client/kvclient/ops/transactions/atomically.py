@@ -21,8 +21,9 @@ from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.transactions import pauses, transact
 from kvclient.ops.transactions.buffered import BufferedWrite
 from kvclient.ops.transactions.commit_queue import own_copy
-from kvclient.ops.transactions.handle import Found, MakeSteps, Run, Transaction
+from kvclient.ops.transactions.handle import MakeSteps, Transaction
 from kvclient.ops.transactions.reads import Reads
+from kvclient.ops.transactions.run_state import Found, Run
 from kvclient.ops.transactions.seat import Seat, Verdict
 from kvclient.ops.transactions.sharing import Sharing
 from kvclient.ops.transactions.transact import STEP_ACTION, STEP_CHECK, KeySteps
@@ -141,7 +142,7 @@ class TxnRetryLoop:
 
     def check_result(self, result: object, handle_type: type = Transaction) -> None:
         """Raise InvalidRequest if the transaction function returned a coroutine or generator instead of running it."""
-        if not self._run.needs_commit:
+        if not self._run.is_void:
             refuse_unrun(result, handle_type, has_keys=bool(self._run))
 
     async def commit(self) -> bool:
@@ -150,7 +151,7 @@ class TxnRetryLoop:
         Return False after a conflict; the function must then run again. Raises the same errors as a strong write.
         """
         self._run.is_over = True
-        if self._observer is None or self._run.needs_commit:
+        if self._observer is None or self._run.is_void:
             return await self._commit() is not None
         found = {each.sent: each.buffered or each.body for each in self._run.values() if each.is_sent}
         return await self._observer.commit(found, self._commit) is not None
@@ -176,7 +177,7 @@ class TxnRetryLoop:
 
     # -- reads
 
-    def at_hand(self, run: Run, name: bytes, *, check: bool) -> Found | None:
+    def read_if_ready(self, run: Run, name: bytes, *, check: bool) -> Found | None:
         """Return what a read of the key `name` finds, or None if the read has to wait."""
         if (reread := self._reads.reread.pop(name, None)) is not None:
             return reread
@@ -190,7 +191,7 @@ class TxnRetryLoop:
             run.has_shared_reads = True
             return self._reads.noted(name, found)
         if found.is_opaque:
-            run.need_commit(found.key)
+            run.void(found.key)
         return found
 
     async def read(self, run: Run, name: bytes, *, check: bool) -> Found:
@@ -199,8 +200,8 @@ class TxnRetryLoop:
         has_turn = sharing is None or not sharing.must_wait_for(name) or await sharing.take_turn()
         if sharing is not None and not run.is_over:  # the function may have left this read behind
             if not has_turn:
-                raise self._refusal() from self._last_failure
-            if (found := self.at_hand(run, name, check=check)) is not None:
+                raise self._final_error() from self._last_failure
+            if (found := self.read_if_ready(run, name, check=check)) is not None:
                 return found
             sharing.before_read(name)
         with self._explaining_deadline():
@@ -241,21 +242,21 @@ class TxnRetryLoop:
         while sharing is not None and not sharing.seat.is_alone and (run.has_writes or run.has_buffered_reads):
             if run.overwritten is not None:  # it would spoil each batch that it joins
                 sharing.go_alone()
-            if run.needs_commit or sharing.seat.is_alone:
+            if run.is_void or sharing.seat.is_alone:
                 break
             await self._take_turn(sharing)
-            run.adopt_commits()
+            run.refresh_buffered_reads()
             if run.has_writes or run.has_buffered_reads:
                 self._check_time_for_commit()
                 if (verdict := await sharing.commit(run)) is not None:
-                    return await self._follow(sharing, verdict)
-        if sharing is not None and (run.needs_commit or run.has_buffered_reads):
+                    return await self._on_verdict(sharing, verdict)
+        if sharing is not None and (run.is_void or run.has_buffered_reads):
             sharing.go_first()
             await self._take_turn(sharing)
             return None
         return await (self._commit_alone() if run.has_writes else self._validate_reads())
 
-    async def _follow(self, sharing: Sharing, verdict: Verdict) -> Written | None:
+    async def _on_verdict(self, sharing: Sharing, verdict: Verdict) -> Written | None:
         """Act on what has become of a run that was offered to a batch."""
         if verdict.is_committed:
             for name in self._run:  # a batch has the calls of all sessions, so it notes its versions in the client's
@@ -333,7 +334,7 @@ class TxnRetryLoop:
         """Raise DeadlineExceeded if a commit would probably end with an unknown outcome."""
         needs_s = self._took_s if self._sharing is None else self._sharing.queue.commit_needs_s(self._timeout_s)
         if self._reads.left_s() <= needs_s:
-            raise self._refusal() from self._last_failure
+            raise self._final_error() from self._last_failure
 
     # -- the queue
 
@@ -344,7 +345,7 @@ class TxnRetryLoop:
             return None
         if key.queue is not None and (wait_s := key.queue.backlog_s(self._timeout_s)) > self._reads.left_s() / 2:
             what = f"it would wait for about {wait_s:.3g} s of its timeout of {self._timeout_s:g} s"
-            raise DeadlineExceeded(_busy(name, what))
+            raise DeadlineExceeded(_busy_key_text(name, what))
         sharing = self._queue_for(key)
         sharing.note_reads(run)
         return sharing
@@ -372,9 +373,9 @@ class TxnRetryLoop:
     async def _take_turn(self, sharing: Sharing) -> None:
         self._reads.reread.clear()
         if not await sharing.take_turn():
-            raise self._refusal() from self._last_failure
+            raise self._final_error() from self._last_failure
 
-    def _refusal(self) -> KvError:
+    def _final_error(self) -> KvError:
         """Return the error of a call that cannot go on. Raises LockNotAcquired."""
         self._check_lease()
         if self._context.pool.is_closed:
@@ -388,7 +389,7 @@ class TxnRetryLoop:
             spent = f"{self._timeout_s - left_s:.3g} s of {spent}, which leaves too little for a commit"
         what = f"conflicted with other writes {self._conflicts} times" if self._conflicts else "waited for its turn"
         if self._busy_name:
-            text = _busy(self._busy_name, f"it {what}, and has spent {spent}")
+            text = _busy_key_text(self._busy_name, f"it {what}, and has spent {spent}")
         elif self._conflicts:
             text = f"the transaction {what}, and has spent {spent}"
         else:
@@ -396,7 +397,7 @@ class TxnRetryLoop:
         return self._context.pool.stalls.explain(DeadlineExceeded(text))
 
 
-def _busy(name: bytes, what: str) -> str:
+def _busy_key_text(name: bytes, what: str) -> str:
     store, _, key = name.decode().partition("\0")
     return (
         f"the key {key!r:.80} in store {store!r} is busy, so the transaction was not applied; {what}: retry later, or"

@@ -18,7 +18,7 @@ from typing import Any, Final
 from kvclient.item import Item
 from kvclient.net.routing.routing_table import Table
 from kvclient.ops.transactions.buffered import BufferedWrite
-from kvclient.ops.transactions.handle import Run, Touched, condition_for
+from kvclient.ops.transactions.run_state import Run, Touched, condition_for
 from kvclient.ops.transactions.transact import STEP_CHECK, STEP_CONTENT, KeySteps
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import CHECK_NONE, CHECK_PRESENT, DELETE, KEEP, PUT, PUT_KEEP_TTL
@@ -92,7 +92,7 @@ class Batch:
             # If the first member is too large, a smaller value in its place would hide that from the commit.
             or self._bytes + max(0, self._growth(run)) > self._table.value_bytes_max // 2
         )
-        needs_other_quorum = run.has_writes and _w(run) != self._w
+        needs_other_quorum = run.has_writes and _write_quorum(run) != self._w
         needs_outcome = any(self._needs_outcome(name, touched) for name, touched in used.items() if name in self._keys)
         return Fit.LATER if is_full or needs_other_quorum or needs_outcome else Fit.YES
 
@@ -100,12 +100,12 @@ class Batch:
         write = self.last_write(name)
         if write is not None or touched.buffered is not None:
             return write is touched.buffered
-        return name not in self.bodies or _state(self.bodies[name]) == _state(touched.body or b"")
+        return name not in self.bodies or _compared_version(self.bodies[name]) == _compared_version(touched.body or b"")
 
     def _needs_outcome(self, name: bytes, touched: Touched) -> bool:
         """Return whether a run's use of a key that is in the batch depends on what only the nodes can tell."""
         write = self.last_write(name)
-        return (write is not None and write.is_opaque) or _needs_key(touched)
+        return (write is not None and write.is_opaque) or _requires_existing_key(touched)
 
     def _growth(self, run: Run) -> int:
         """Return by how many bytes `run` would make the commit larger."""
@@ -133,7 +133,7 @@ class Batch:
             if touched.part.steps:
                 writes[touched.part.label] = self._write(name, key, touched)
         if writes:
-            self._w = _w(run)
+            self._w = _write_quorum(run)
         return writes
 
     def _write(self, name: bytes, key: _Key, touched: Touched) -> BufferedWrite:
@@ -141,7 +141,7 @@ class Batch:
         if action == PUT_KEEP_TTL and key.writes:  # the expiry to keep is that of the earlier write
             earlier = key.writes[-1]
             action, ttl_ms = (PUT, ttl_ms) if earlier.action == DELETE else (earlier.action, earlier.ttl_ms)
-        if _needs_key(touched):
+        if _requires_existing_key(touched):
             key.check = CHECK_PRESENT
         keeps_unknown_expiry = action == PUT_KEEP_TTL and key.read is None
         is_opaque = keeps_unknown_expiry or self._table.store_type(name) != "value"
@@ -157,7 +157,7 @@ class Batch:
             last = key.writes[-1] if key.writes else None
             step = (last.action, check, etag, last.content, last.ttl_ms) if last else (KEEP, check, etag, b"", 0)
             label = name.decode()
-            parts.append(KeySteps(label, label.partition("\0")[2], name, [step], _unchanged, key.w))
+            parts.append(KeySteps(label, label.partition("\0")[2], name, [step], _as_it_is, key.w))
         return parts
 
     def is_conflict(self, name: bytes) -> bool:
@@ -172,13 +172,13 @@ class Batch:
             item = made[name.decode()]
             version = seen.version(name) if item is None else item.version
             created_ms = version_timestamp_ms(version) if item is None else item._times()[1]
-            for later, write in enumerate(reversed(key.writes)):
+            for writes_after, write in enumerate(reversed(key.writes)):
                 # Only the last write was stored. The others get earlier versions, whose ETags cannot overwrite it.
-                own = version_before(version, later) if later and version else version
-                write.commit(own, _expiry_ms(write, key.read, created_ms), created_ms, is_last=not later)
+                own = version_before(version, writes_after) if writes_after and version else version
+                write.commit(own, _expiry_ms(write, key.read, created_ms), created_ms, is_last=not writes_after)
 
 
-def _needs_key(touched: Touched) -> bool:
+def _requires_existing_key(touched: Touched) -> bool:
     """Return whether a run has put a key with `ttl="keep"`, and has no checked read that says whether it exists."""
     steps = touched.part.steps
     return not touched.is_checked and bool(steps) and touched.sent.steps[0][STEP_CHECK] == CHECK_PRESENT
@@ -190,14 +190,14 @@ def _expiry_ms(write: BufferedWrite, read: bytes | None, created_ms: int) -> int
     return created_ms + write.ttl_ms if write.ttl_ms else 0
 
 
-def _state(body: bytes) -> Version:
+def _compared_version(body: bytes) -> Version:
     """Return what a condition compares. All absent keys are alike."""
     return NO_VERSION if body_is_absent(body) else body_version(body)
 
 
-def _w(run: Run) -> int:
+def _write_quorum(run: Run) -> int:
     return max(touched.part.w for touched in run.values() if touched.part.steps)
 
 
-def _unchanged(item: Item) -> Item:
+def _as_it_is(item: Item) -> Item:
     return item

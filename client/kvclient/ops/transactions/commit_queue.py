@@ -30,7 +30,7 @@ from kvclient.ops.requests.batch import each
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.transactions import pauses, transact
 from kvclient.ops.transactions.batch import Batch
-from kvclient.ops.transactions.seat import Seat, State, Verdict
+from kvclient.ops.transactions.seat import Progress, Seat, State, Verdict
 from kvclient.ops.updates.update_queue import LATE_S, WAITING_MAX
 from kvclient.state.busy_keys import CALLS_MAX, BusyKey
 from kvclient.state.unknown_writes import UnknownWrite
@@ -39,8 +39,9 @@ OPEN_S_MIN: Final = 0.008
 OPEN_S_MAX: Final = 0.1
 """The limits of the time for which a batch takes members."""
 COMPANIONS_MAX: Final = 64
+"""The most *companions*: keys that several members of the last batch have read, and the next reads in advance."""
 COMPANIONS_WAIT_S_MIN: Final = 0.25
-"""A batch waits this long for the other keys that it reads in advance, or as long as the last commit took."""
+"""A batch waits this long for the reads of its companions, or as long as the last commit took."""
 BACKLOG_COMMITS: Final = 3
 """If a call still waits after this many commits, they were as large as they could be, and so show the key's rate."""
 
@@ -64,7 +65,7 @@ class CommitQueue:
         """All calls, in the order in which they joined."""
         self._tickets = 0
         self._waiting: list[tuple[float, int, Seat]] = []
-        """A heap. It may still list calls that no longer wait."""
+        """A heap of (time at which the call began, ticket, seat). It may still list calls that no longer wait."""
         self._holder: Seat | None = None
         self._readers: set[Seat] = set()
         """The calls that have passed their turn in the current batch, and have yet to come back."""
@@ -73,9 +74,9 @@ class CommitQueue:
         self._in_flight: UnknownWrite | None = None
         """The batch's commit, from when it is sent until its outcome arrives."""
         self._is_open = False
-        self.surprises = 0
+        self.stale_read_conflicts = 0
         """How many commits have failed on a key that the batch had not just read. Each makes earlier reads suspect."""
-        self._commits = self._served = 0
+        self._commits = self._committed_calls = 0
         self._cycles_s = 0.0, 0.0
         """Seconds from the first read to the end of the commit, for the last two batches."""
 
@@ -88,7 +89,7 @@ class CommitQueue:
             raise Overloaded(f"{WAITING_MAX} transactions on {key!r:.80} are already queued: send fewer at once")
         self._tickets += 1
         seat.ticket = self._tickets
-        seat.served_before = self._loop.time(), self._commits, self._served
+        seat.progress_at_join = Progress(self._loop.time(), self._commits, self._committed_calls)
         seat.timer = self._loop.call_at(seat.deadline_s, self._expire, seat)
         self._seats[seat] = None
 
@@ -109,11 +110,11 @@ class CommitQueue:
         oldest = next((seat for seat in self._seats if seat.state is State.WAITING), None)
         if oldest is None:
             return 0.0
-        joined_s, commits, served = oldest.served_before
-        waited_s = self._loop.time() - joined_s
-        if waited_s < timeout_s / 4 or self._commits - commits < BACKLOG_COMMITS:
+        before = oldest.progress_at_join
+        waited_s = self._loop.time() - before.at_s
+        if waited_s < timeout_s / 4 or self._commits - before.commits < BACKLOG_COMMITS:
             return 0.0
-        return len(self._seats) * waited_s / (self._served - served)
+        return len(self._seats) * waited_s / (self._committed_calls - before.calls)
 
     def commit_needs_s(self, timeout_s: float) -> float:
         """Return the time that a call must have left to commit, which could otherwise end as unknown."""
@@ -127,7 +128,7 @@ class CommitQueue:
                 return True
             if seat.state is not State.WAITING:
                 self._enqueue(seat)
-            await seat.leaves(State.WAITING)
+            await seat.wait_while(State.WAITING)
         return False
 
     def _enqueue(self, seat: Seat) -> None:
@@ -170,7 +171,7 @@ class CommitQueue:
         self._members.append(seat)
         if len(self._members) >= self.key.calls_max:
             self.close_batch()
-        await seat.leaves(State.MEMBER)
+        await seat.wait_while(State.MEMBER)
         return seat.verdict
 
     def note_success(self, calls: int, took_s: float) -> None:
@@ -181,7 +182,7 @@ class CommitQueue:
         key.won_s = self._loop.time()
         key.paused_until_s = self._loop.time() + key.yielding.win(took_s)
         self._commits += 1
-        self._served += calls
+        self._committed_calls += calls
 
     def note_conflict(self, took_s: float, left_s: float) -> None:
         """Record a conflict with another client, and back off for a random time, which shrinks with each conflict."""
@@ -297,7 +298,7 @@ class CommitQueue:
             return
         except KvError as error:
             if isinstance(error, EtagMismatch) and batch.is_conflict(name := str(error.key).encode()):
-                self.surprises += name not in fresh
+                self.stale_read_conflicts += name not in fresh
                 self._after_conflict(name, error, self._loop.time() - sent_s)
             else:
                 self._after_failure(error)
@@ -305,7 +306,7 @@ class CommitQueue:
         batch.complete(made, context.seen)
         self.note_success(len(members), self._loop.time() - sent_s)
         if has_served_all:
-            self._make_way(len(members))
+            self._pause_for_other_clients(len(members))
         self.key.calls_max = min(2 * self.key.calls_max, CALLS_MAX)
         self._tell_all(Verdict(is_committed=True))
 
@@ -344,7 +345,7 @@ class CommitQueue:
             self._context.retire(self._context.series)  # or a later write would let the nodes forget the outcome
             self._context.unknown_writes.add(self._in_flight)
 
-    def _make_way(self, calls: int) -> None:
+    def _pause_for_other_clients(self, calls: int) -> None:
         """After a commit of `calls` calls, leave the key to any other clients for a while."""
         key = self.key
         now_s = self._loop.time()

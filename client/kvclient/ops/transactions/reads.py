@@ -14,7 +14,8 @@ from kvclient.ops.requests import read
 from kvclient.ops.requests.batch import each
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.transactions import transact
-from kvclient.ops.transactions.handle import Run, unwrap
+from kvclient.ops.transactions.handle import unwrap
+from kvclient.ops.transactions.run_state import Run
 from kvclient.recording import TransactionObserver
 from kvclient.state.session import SessionVersions
 from kvclient.transaction import OPERATIONS_MAX

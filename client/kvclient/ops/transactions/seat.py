@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from typing import NamedTuple
 
 from kvclient.errors import KvError
 
@@ -36,6 +37,14 @@ class Verdict:
     """A key for which the call must now queue instead."""
 
 
+class Progress(NamedTuple):
+    """How many commits and calls a queue had completed at the loop time `at_s`."""
+
+    at_s: float = 0.0
+    commits: int = 0
+    calls: int = 0
+
+
 @dataclass(eq=False)
 class Seat:
     """One call's place in a queue."""
@@ -48,9 +57,9 @@ class Seat:
     """Whether the call needs a batch without members, because it cannot use their buffered writes."""
     state: State = State.AWAY
     ticket: int = 0
+    """A number that is greater for the calls that joined later."""
     writes: bool = False
-    served_before: tuple[float, int, int] = (0.0, 0, 0)
-    """The time at which the call joined, and how many commits and calls the queue had completed by then."""
+    progress_at_join: Progress = field(default_factory=Progress)
     verdict: Verdict = field(default_factory=Verdict)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     timer: asyncio.TimerHandle | None = None
@@ -65,7 +74,7 @@ class Seat:
         self.state = state
         self.changed.set()
 
-    async def leaves(self, state: State) -> None:
+    async def wait_while(self, state: State) -> None:
         """Wait until the state is no longer `state`."""
         while self.state is state:
             self.changed.clear()

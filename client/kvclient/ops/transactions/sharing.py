@@ -1,4 +1,8 @@
-"""One call's side of a `CommitQueue`: where its function's reads come from, and how a run joins a batch (R288)."""
+"""The part of an `atomically` call that takes part in shared commits, once the call has queued for a busy key (R288).
+
+The retry loop has one `Sharing` while it is in a `CommitQueue`. It answers the function's reads from the current batch,
+or from what the call has read earlier, and adds the finished run to the batch.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +13,12 @@ from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.transactions.batch import Fit
 from kvclient.ops.transactions.buffered import BufferedWrite
 from kvclient.ops.transactions.commit_queue import CommitQueue
-from kvclient.ops.transactions.handle import Run
+from kvclient.ops.transactions.run_state import Run
 from kvclient.ops.transactions.seat import Seat, State, Verdict
 from kvclient.state.busy_keys import BusyKey
 from kvclient.wire.values import Version
 
-MISSES_MAX: Final = 3
+STALE_RUNS_MAX: Final = 3
 """After this many consecutive runs that had the turn and still disagreed with their batch, a call commits alone."""
 
 
@@ -22,8 +26,8 @@ class _OwnRead(NamedTuple):
     body: bytes
     seen: Version
     """The highest version of the key that the client knew after the read."""
-    surprises: int
-    """The queue's count of them after the read."""
+    stale_read_conflicts: int
+    """The value of `CommitQueue.stale_read_conflicts` after the read."""
 
 
 class Sharing:
@@ -39,10 +43,10 @@ class Sharing:
         self.seat = seat
         self._own: dict[bytes, _OwnRead] = {}
         """What the call has read from the nodes. Its further runs use that, so that they need no round trip."""
-        self._has_had_a_run = False
+        self._is_rerun = False
         self._sees_batch = False
         """Whether the current run has had the turn."""
-        self._misses = 0
+        self._stale_runs = 0
         self.written: dict[Any, Item | None] = {}
         """The items that the call's commit has made, by the labels of their keys."""
 
@@ -52,7 +56,7 @@ class Sharing:
 
     def begin_run(self) -> None:
         """Note that the function runs again."""
-        self._has_had_a_run = self._has_had_a_run or bool(self._own)
+        self._is_rerun = self._is_rerun or bool(self._own)
         self._sees_batch = self.seat.state is State.HAS_TURN
 
     def must_wait_for(self, name: bytes) -> bool:
@@ -78,19 +82,21 @@ class Sharing:
 
     def _is_outdated(self, name: bytes) -> bool:
         read = self._own[name]
-        return read.surprises != self.queue.surprises or read.seen < self._context.seen.version(name)
+        return read.stale_read_conflicts != self.queue.stale_read_conflicts or read.seen < self._context.seen.version(
+            name
+        )
 
     def before_read(self, name: bytes) -> None:
         """Note that the function is about to wait for a read from the nodes."""
         # A key that only a later run reads has a name that depends on the batch, such as the next order's number. With
         # the turn passed on, the name would change again.
-        if name in self._own or not self._has_had_a_run:
-            self._misses = 0
+        if name in self._own or not self._is_rerun:
+            self._stale_runs = 0
             self.queue.pass_turn_to_read(self.seat)
 
     def note_read(self, name: bytes, body: bytes) -> None:
         """Remember a read from the nodes."""
-        self._own[name] = _OwnRead(body, self._context.seen.version(name), self.queue.surprises)
+        self._own[name] = _OwnRead(body, self._context.seen.version(name), self.queue.stale_read_conflicts)
 
     def note_reads(self, run: Run) -> None:
         """Remember what `run` has read before the call joined the queue."""
@@ -101,7 +107,7 @@ class Sharing:
     def forget_reads(self) -> None:
         """Forget all reads, after one of them has turned out to be stale."""
         self._own.clear()
-        self._has_had_a_run = False
+        self._is_rerun = False
 
     async def commit(self, run: Run) -> Verdict | None:
         """Make `run` a member of the batch in which this call has the turn, and return the verdict of the commit.
@@ -116,11 +122,11 @@ class Sharing:
             self.queue.close_batch()
             return None
         if fit is Fit.STALE:
-            self._misses += 1
-            if self._misses > MISSES_MAX:
+            self._stale_runs += 1
+            if self._stale_runs > STALE_RUNS_MAX:
                 self.go_alone()
             return Verdict()
-        self._misses = 0
+        self._stale_runs = 0
         writes = batch.add(run)
         verdict = await self.queue.await_commit(self.seat, writes=bool(writes))
         self.written = {label: write.stored for label, write in writes.items()}

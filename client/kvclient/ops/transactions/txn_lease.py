@@ -31,14 +31,14 @@ class LeaseCondition:
         self._seen = seen
         self._lease = lease
         self._holder = lease._holder
-        self._name = name
-        self._lock = str(lease._holder)
+        self._lock_name = name
+        self._lock_text = str(lease._holder)
         self._successor: Item | None = None
 
     def check(self) -> None:
         """Raise LockNotAcquired if the lease is over. The caller must know that nothing was applied."""
         if self._lease.lost:  # this counts as telling the program, so its block raises no LockLost
-            text = f"{self._lock} was lost or released, so the transaction was not applied: acquire the lock again"
+            text = f"{self._lock_text} was lost or released, so the transaction was not applied: acquire the lock again"
             lost = LockNotAcquired(text, self._successor)
             lost.retryable = False  # a lease never comes back
             raise lost from None
@@ -47,13 +47,13 @@ class LeaseCondition:
         self, parts: list[KeySteps], timeout_s: float, operation_id: str | OperationId | None, since_s: float = 0.0
     ) -> Items:
         """Run a transaction as `transact.run` does. A failure after the lock's loss raises LockNotAcquired."""
-        if any(part.name == self._name for part in parts):
-            raise InvalidRequest(f"`lease` already checks {self._lock}: leave that key out of the transaction")
+        if any(part.name == self._lock_name for part in parts):
+            raise InvalidRequest(f"`lease` already checks {self._lock_text}: leave that key out of the transaction")
         deadline_s = self._context.loop.time() + timeout_s
         try:
             if operation_id is None:
                 return await self._commit(parts, deadline_s, since_s=since_s)
-            return await self._run_named(parts, deadline_s, operation_id)
+            return await self._run_with_id(parts, deadline_s, operation_id)
         except OutcomeUnknown as unknown:
             if operation_id is not None:
                 unknown.operation_id = str(operation_id)  # a retry with a derived id would follow another chain
@@ -64,10 +64,10 @@ class LeaseCondition:
                 self.check()
             raise
 
-    async def _run_named(self, parts: list[KeySteps], deadline_s: float, operation_id: str | OperationId) -> Items:
-        chain = IdChain(self._context, self._name, parse_operation_id(operation_id), 0, deadline_s)
+    async def _run_with_id(self, parts: list[KeySteps], deadline_s: float, operation_id: str | OperationId) -> Items:
+        chain = IdChain(self._context, self._lock_name, parse_operation_id(operation_id), 0, deadline_s)
         try:
-            return await self._commit(parts, deadline_s, name=operation_id, chain=chain)
+            return await self._commit(parts, deadline_s, operation_id=operation_id, chain=chain)
         except EtagMismatch, DeadlineExceeded:
             # The error speaks only for one id. An earlier call may have committed under a later one, before the loss,
             # and its own writes then fail the conditions.
@@ -81,60 +81,57 @@ class LeaseCondition:
         deadline_s: float,
         *,
         since_s: float = 0.0,
-        name: str | OperationId | None = None,
+        operation_id: str | OperationId | None = None,
         chain: IdChain | None = None,
     ) -> Items:
-        """Send the transaction until no renewal intervenes. `name` is the caller's id, which starts `chain`."""
+        """Send the transaction until no renewal intervenes. `operation_id` is the first id of `chain`."""
         etag = self._holder.etag or ""
         took_s = 0.0
         # A try that has less time than the previous one took would probably end with an unknown outcome.
         while not self._holder.loss._is_over and (began_s := self._context.loop.time()) + took_s < deadline_s:
-            outcome = await self._try(parts, etag, deadline_s, name, since_s)
-            if not isinstance(outcome, str):
-                return outcome
-            etag = outcome
+            try:
+                return await self._send(parts, etag, deadline_s, operation_id, since_s)
+            except EtagMismatch as mismatch:
+                if any(part.label == mismatch.key for part in parts):
+                    raise
+                lock_item = mismatch.current
+            if lock_item is not None and self._holder.owns(lock_item):  # a renewal has changed the ETag
+                etag = lock_item.etag
+            else:
+                # The key was deleted, or expired early because of a clock step. The next renewal would find the same.
+                self._successor = lock_item
+                self._holder.lose()
             took_s = self._context.loop.time() - began_s
             if chain is not None:
                 # The refusal of an id object may be unrecorded (R23), so the same id is first tried as a string.
-                if isinstance(name, str):
+                if isinstance(operation_id, str):
                     await chain.advance()
-                name = chain.current
+                operation_id = chain.current
         late = DeadlineExceeded(
-            f"the transaction did not commit between two renewals of {self._lock}: increase its ttl, or the timeout"
+            f"the transaction did not commit between two renewals of {self._lock_text}: increase its ttl, or the"
+            " timeout"
         )
         raise self._context.pool.stalls.explain(late)
 
-    async def _try(
-        self, parts: list[KeySteps], etag: str, deadline_s: float, name: str | OperationId | None, since_s: float
-    ) -> Items | str:
-        """Return the transaction's items or, if the lock's key has refused it, the ETag for the next try."""
-        try:
-            return await self._send(parts, etag, deadline_s, name, since_s)
-        except EtagMismatch as mismatch:
-            if any(part.label == mismatch.key for part in parts):
-                raise
-            current = mismatch.current
-        if current is not None and self._holder.owns(current):
-            return current.etag
-        # The key was deleted, or expired early because of a clock step. The next renewal would find the same.
-        self._successor = current
-        self._holder.lose()
-        return etag
-
     async def _send(
-        self, parts: list[KeySteps], etag: str, deadline_s: float, name: str | OperationId | None, since_s: float = 0.0
+        self,
+        parts: list[KeySteps],
+        etag: str,
+        deadline_s: float,
+        operation_id: str | OperationId | None,
+        since_s: float = 0.0,
     ) -> Items:
         # The first key that is only checked becomes the primary.
         lock = KeySteps(
             label=None,
             key=self._holder.key,
-            name=self._name,
+            name=self._lock_name,
             steps=[(KEEP, CHECK_ETAG, etag, b"", 0)],
             present=lambda item: item,
             w=0,
         )
         left_s = self._left_s(deadline_s)
-        return await transact.run(self._context, self._seen, [lock, *parts], left_s, name, since_s=since_s)
+        return await transact.run(self._context, self._seen, [lock, *parts], left_s, operation_id, since_s=since_s)
 
     def _left_s(self, deadline_s: float) -> float:
         return max(0.001, deadline_s - self._context.loop.time())

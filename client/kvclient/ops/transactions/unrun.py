@@ -26,7 +26,8 @@ def refuse_unrun(result: object, handle_type: type, *, has_keys: bool) -> None:
         return
     frames = (getattr(result, name, None) for name in ("cr_frame", "gi_frame", "ag_frame"))
     uses_handle = any(isinstance(value, handle_type) for f in frames if f for value in f.f_locals.values())
-    if not uses_handle and (has_keys or not (isinstance(result, Coroutine) or _refers_to(result, handle_type))):
+    is_unrun = uses_handle or (not has_keys and (isinstance(result, Coroutine) or _refers_to(result, handle_type)))
+    if not is_unrun:
         return
     if isinstance(result, Coroutine):
         result.close()

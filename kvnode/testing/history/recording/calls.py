@@ -22,7 +22,7 @@ from kvclient.ops.locks.holder import Holder
 from kvclient.ops.requests.batch import pipeline
 from kvclient.ops.requests.mutation import Mutation
 from kvclient.ops.transactions.buffered import BufferedWrite
-from kvclient.ops.transactions.handle import Found
+from kvclient.ops.transactions.run_state import Found
 from kvclient.ops.transactions.transact import KeySteps
 from kvclient.ops.updates.update import Update
 from kvclient.options import parse_max_age_s

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvclient.ops.transactions.batch import Batch
 from kvclient.ops.transactions.commit_queue import CommitQueue
-from kvclient.ops.transactions.handle import Run
+from kvclient.ops.transactions.run_state import Run
 from kvclient.ops.transactions.seat import Seat, Verdict
 from scripts.harness.simulator.patching import Patcher
 
