@@ -74,61 +74,92 @@ def count_keys(
 
     A key is appended to `unrecovered` if its local state may be stale, as after a restart (R65).
     """
-    prefix = scan.prefix.encode()
-    after = scan.after.encode()
-    keys = 0
-    steps = 0
-    row_count = 0
-    size_steps = 0
+    counter = _Counter(registers, reading, scan, now_ms, has_locks, unrecovered)
     # A listing of one partition would load the values too, and a count that is under way would lose its progress.
-    may_decline = may_decline and len(scan.partitions) > 1 and not after
-    lists_undecided = scan.options & m.SCAN_MARKS
-    undecided: list[tuple[str, bytes]] = []
+    may_decline = may_decline and len(scan.partitions) > 1 and not scan.after
     occupied = _occupied(registers, reading, scan)
     for finished, partition in enumerate(scan.partitions):
         if occupied is not None and partition not in occupied:
             continue
-        if steps >= STEPS:
-            return KeyCount(keys, finished, after="", undecided=undecided)
-        store_start = partition_prefix(partition) + scan.store.encode() + b"\0"
+        if counter.steps >= STEPS:
+            return KeyCount(counter.keys, finished, after="", undecided=counter.undecided)
         # `after` is where the previous reply stopped, so it applies only to the first partition.
-        continues_partition = finished == 0 and after != b"" and after >= prefix
-        start = after + b"\0" if continues_partition else prefix
-        token_counter = store_start + _TOKENS if has_locks else b""
-        key_at = len(store_start)
-        steps += _SEEK_STEPS
-        stopped_at = ""
-        with closing(reading.rows(store_start + start, store_start + prefix + _AFTER_PREFIX)) as rows:
-            for row_key, key_state in rows:
-                if registers.scans.needs_recovery(row_key, key_state):
-                    unrecovered.append(row_key)
-                body = registers.scans.visible(row_key, key_state, now_ms)
-                # Listings hide these keys of locks too.
-                is_hidden = row_key == token_counter or (
-                    _QUEUE_MARK in row_key and is_queue_key(row_key[key_at:].decode())
-                )
-                if not is_hidden and lists_undecided and registers.scans.may_hide(row_key, key_state):
-                    # This replica alone cannot tell whether the key exists, so the client finds out.
-                    header = body and body_without_payload(body)
-                    undecided.append((row_key[key_at:].decode(), m.UNDECIDED_MARK + header))
-                    steps += _UNDECIDED_STEPS
-                elif body and not is_hidden:  # it is empty if the key is deleted or has expired
-                    keys += 1
-                row_steps = held_bytes(key_state) // _STEP_BYTES
-                row_count += 1
-                size_steps += row_steps
-                steps += 1 + row_steps
-                if steps >= STEPS:
-                    stopped_at = row_key[key_at:].decode()
-                    break
-        if may_decline and size_steps >= max(_DECLINED_STEPS_MIN, _LARGE_STEPS * row_count):
+        stopped_at = counter.count_partition(partition, scan.after.encode() if finished == 0 else b"")
+        if may_decline and counter.has_large_values():
             if _has_headers(registers, scan):
                 mark("count-declines-large-values")
                 return KeyCount(keys=0, finished=0, after="", undecided=[])
             may_decline = False
         if stopped_at:
-            return KeyCount(keys, finished, after=stopped_at, undecided=undecided)
-    return KeyCount(keys, finished=len(scan.partitions), after="", undecided=undecided)
+            return KeyCount(counter.keys, finished, after=stopped_at, undecided=counter.undecided)
+    return KeyCount(counter.keys, finished=len(scan.partitions), after="", undecided=counter.undecided)
+
+
+class _Counter:
+    """The keys that one reply has counted so far, and the work that this has taken."""
+
+    def __init__(
+        self,
+        registers: Registers,
+        reading: LiveRows,
+        scan: m.Scan,
+        now_ms: int,
+        has_locks: bool,
+        unrecovered: list[bytes],
+    ) -> None:
+        self._scans = registers.scans
+        self._reading = reading
+        self._store: bytes = scan.store.encode()
+        self._prefix: bytes = scan.prefix.encode()
+        self._lists_undecided = bool(scan.options & m.SCAN_MARKS)
+        self._now_ms = now_ms
+        self._has_locks = has_locks
+        self._unrecovered = unrecovered
+        self.keys = 0
+        self.undecided: list[tuple[str, bytes]] = []
+        self.steps = 0
+        self._rows = 0
+        self._size_steps = 0
+        """The part of `steps` that is due to the sizes of the rows."""
+
+    def count_partition(self, partition: int, after: bytes) -> str:
+        """Count a partition's keys behind `after`. Return the key at which the work limit was reached, or ""."""
+        scans = self._scans
+        prefix = self._prefix
+        store_start = partition_prefix(partition) + self._store + b"\0"
+        start = after + b"\0" if after and after >= prefix else prefix
+        token_counter = store_start + _TOKENS if self._has_locks else b""
+        key_at = len(store_start)
+        self.steps += _SEEK_STEPS
+        stopped_at = ""
+        with closing(self._reading.rows(store_start + start, store_start + prefix + _AFTER_PREFIX)) as rows:
+            for row_key, key_state in rows:
+                if scans.needs_recovery(row_key, key_state):
+                    self._unrecovered.append(row_key)
+                body = scans.visible(row_key, key_state, self._now_ms)
+                # Listings hide these keys of locks too.
+                is_hidden = row_key == token_counter or (
+                    _QUEUE_MARK in row_key and is_queue_key(row_key[key_at:].decode())
+                )
+                if not is_hidden and self._lists_undecided and scans.may_hide(row_key, key_state):
+                    # This replica alone cannot tell whether the key exists, so the client finds out.
+                    header = body and body_without_payload(body)
+                    self.undecided.append((row_key[key_at:].decode(), m.UNDECIDED_MARK + header))
+                    self.steps += _UNDECIDED_STEPS
+                elif body and not is_hidden:  # it is empty if the key is deleted or has expired
+                    self.keys += 1
+                row_steps = held_bytes(key_state) // _STEP_BYTES
+                self._rows += 1
+                self._size_steps += row_steps
+                self.steps += 1 + row_steps
+                if self.steps >= STEPS:
+                    stopped_at = row_key[key_at:].decode()
+                    break
+        return stopped_at
+
+    def has_large_values(self) -> bool:
+        """Return whether the rows so far are so large that a listing of their headers would be cheaper."""
+        return self._size_steps >= max(_DECLINED_STEPS_MIN, _LARGE_STEPS * self._rows)
 
 
 def _has_headers(registers: Registers, scan: m.Scan) -> bool:

@@ -155,16 +155,16 @@ def _display_key(request: Request, key: bytes) -> str:
 def _replica_report(state: ReplicaState, promised: Ballot) -> ReplicaReport:
     return {
         "digest": _digest(state),
-        "shows": _part(NO_BALLOT, visible_body(to_key_state(state))),
-        "accepted": _part(state.accepted_ballot, state.accepted.body),
-        "committed": _part(state.committed_ballot, state.committed.body),
-        "overlay": _part(NO_BALLOT, entry_body(state.overlay)),
+        "shows": _copy_report(NO_BALLOT, visible_body(to_key_state(state))),
+        "accepted": _copy_report(state.accepted_ballot, state.accepted.body),
+        "committed": _copy_report(state.committed_ballot, state.committed.body),
+        "overlay": _copy_report(NO_BALLOT, entry_body(state.overlay)),
         "settled": state.settled,
         "promised": ballot_text(promised),
     }
 
 
-def _part(ballot: Ballot, body: bytes) -> CopyReport | None:
+def _copy_report(ballot: Ballot, body: bytes) -> CopyReport | None:
     if not body:
         return None
     version = body_version(body)
@@ -194,7 +194,8 @@ def _operations(body: bytes) -> dict[str, int]:
     """
     counts = Counter[str]()
     for actor, number in decode(body_content(body)).seen.items():
-        counts[actor[8:13].hex() if any(actor[8:]) else "rounds"] += number
+        is_node = any(actor[8:])
+        counts[actor[8:13].hex() if is_node else "rounds"] += number
     return dict(sorted(counts.items()))
 
 
@@ -204,7 +205,7 @@ def _describe_join(states: Iterable[ReplicaState]) -> CopyReport | None:
     Return None if the key holds no CRDT.
     """
     bodies = [visible_body(to_key_state(state)) for state in states]
-    return _part(NO_BALLOT, reduce(join, bodies)) if any(map(is_crdt, bodies)) else None
+    return _copy_report(NO_BALLOT, reduce(join, bodies)) if any(map(is_crdt, bodies)) else None
 
 
 def _crdt_content(body: bytes) -> bytes:

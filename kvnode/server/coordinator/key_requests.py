@@ -373,7 +373,7 @@ class KeyRequests:
             raise BadField("invalid token: its timestamp is too far in the future to have been issued by a node")
         write = EventualWrite(request, placement.prefix + name, placement, deadline_s, w, token)
         if self._health.is_stalled and (count := stalled.replicas_to_consult(self._peers, placement)) > 1:
-            write.consults = count  # this replica has rejected writes, so its own version may be outdated (R186)
+            write.min_queried = count  # this replica has rejected writes, so its own version may be outdated (R186)
         return write
 
     def _check_eventual(self, request: Request, placement: Placement, timeout_ms: int, w: int) -> tuple[float, int]:

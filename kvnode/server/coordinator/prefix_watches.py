@@ -87,7 +87,7 @@ class PrefixWatches:
         self._listener: OnChange = self._on_change
         self._subscriptions: dict[int, _Subscription] = {}
         self._by_name: dict[bytes, list[_Subscription]] = {}
-        self._ends: list[int] = []
+        self._prefix_ends: list[int] = []
         """The distinct lengths of the subscribed prefixes, measured from the start of a row key, in ascending order.
 
         To find the subscriptions for a changed key, the key is truncated to each length and looked up.
@@ -97,8 +97,8 @@ class PrefixWatches:
         self._changed: dict[bytes, bool] = {}
         """The watched keys that changed in this loop iteration, each with whether its report must wait for the disk."""
         self._held_keys = 0
-        self._last = 0
-        self._sweep_s = 0.0
+        self._last_number = 0
+        self._next_sweep_s = 0.0
 
     @property
     def count(self) -> int:
@@ -173,13 +173,13 @@ class PrefixWatches:
         if not self._has_quorum(store):
             request.fail(codes.QUORUM_UNREACHABLE, _NO_QUORUM)
             return
-        self._last += 1
-        subscription = _Subscription(self._last, request.link, message.name)
+        self._last_number += 1
+        subscription = _Subscription(self._last_number, request.link, message.name)
         if not self._subscriptions:
             self._registers.listeners.append(self._listener)
         self._subscriptions[subscription.number] = subscription
         self._by_name.setdefault(subscription.name, []).append(subscription)
-        self._ends = sorted({*self._ends, PARTITION_BYTES + len(subscription.name)})
+        self._prefix_ends = sorted({*self._prefix_ends, PARTITION_BYTES + len(subscription.name)})
         # An eventual write that is still on its way to the disk is not reported, and a scan would not see it yet.
         self._hold(subscription, request, inf)
         self._registers.when_written(partial(self._answer, subscription))
@@ -210,7 +210,7 @@ class PrefixWatches:
         if deny_if_revoked(request, subscription.name):
             return
         keys = list(islice(subscription.keys, _REPLY_KEYS_MAX))
-        start = 3 + len(subscription.store)
+        start = PARTITION_BYTES + len(subscription.store) + 1
         for key in keys:
             del subscription.keys[key]
         self._held_keys -= len(keys)
@@ -225,7 +225,7 @@ class PrefixWatches:
     # -- changes
 
     def _on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        for end in self._ends:
+        for end in self._prefix_ends:
             if key[PARTITION_BYTES:end] in self._by_name:
                 if not self._changed:
                     self._timers.call_soon(self._flush)
@@ -245,14 +245,15 @@ class PrefixWatches:
     def _report(self, keys: list[bytes]) -> None:
         touched: dict[int, _Subscription] = {}
         for key in keys:
-            for end in self._ends:
+            for end in self._prefix_ends:
                 if end > len(key):
                     break
                 for subscription in self._by_name.get(key[PARTITION_BYTES:end], ()):
                     self._add(subscription, key)
                     touched[subscription.number] = subscription
         for subscription in touched.values():
-            if subscription.until_s != inf:  # otherwise it is not confirmed yet
+            is_confirmed = subscription.until_s != inf  # `_subscribe` waits for the disk without a deadline
+            if is_confirmed:
                 self._answer(subscription)
 
     def _add(self, subscription: _Subscription, key: bytes) -> None:
@@ -275,9 +276,9 @@ class PrefixWatches:
 
         A subscription ends if its client has disconnected or stopped polling, or if its store has no quorum.
         """
-        if now_s < self._sweep_s:
+        if now_s < self._next_sweep_s:
             return
-        self._sweep_s = now_s + _SWEEP_S
+        self._next_sweep_s = now_s + _SWEEP_S
         stores = {subscription.store for subscription in self._subscriptions.values()}
         self._voters = {store: voters for store, voters in self._voters.items() if store in stores}
         cut_off = {store for store in stores if not self._has_quorum(store)}
@@ -311,7 +312,7 @@ class PrefixWatches:
         alike.remove(subscription)
         if not alike:
             del self._by_name[subscription.name]
-            self._ends = sorted({PARTITION_BYTES + len(name) for name in self._by_name})
+            self._prefix_ends = sorted({PARTITION_BYTES + len(name) for name in self._by_name})
         if not self._subscriptions:
             self._registers.listeners.remove(self._listener)
         request = self._release(subscription)

@@ -8,8 +8,9 @@ A snapshot belongs to one client connection, and no other connection can read it
 or at its time limit. The snapshot is closed with its connection, when its lease ends, when the disk or
 SQLite's journal is full, or when its private copy fails.
 
-A follower's snapshot also lists the rows that have changed since an earlier one of the same connection (R263). It
-is closed if `kvnode compact` has waited for it in vain, because the follower simply takes another.
+The snapshot of a *follower*, which is a continuous backup, also lists the rows that have changed since an earlier one
+of the same connection (R263). It is closed if `kvnode compact` has waited for it in vain, because the follower simply
+takes another.
 """
 
 from __future__ import annotations
@@ -46,6 +47,8 @@ _log: Final = logging.getLogger("kvnode")
 
 
 class _Lease:
+    """An open snapshot, which its client must renew before `ends_s`."""
+
     def __init__(self, link: Link, number: int, snapshot: Snapshot, time_ms: int, ends_s: float) -> None:
         self.link = link
         self.number = number
@@ -130,28 +133,28 @@ class Snapshots:
             limit = m.SNAPSHOT_PAUSE_MS_MAX
             request.fail(codes.INVALID_REQUEST, f"a pause must last 1 to {limit} ms, got {message.pause_ms} ms")
             return
-        is_marked = isinstance(message, m.TakeMarkedSnapshot)
+        is_of_follower = isinstance(message, m.TakeMarkedSnapshot)
         for earlier in list(self._leases):
             # A follower checks an earlier snapshot while it takes further ones.
-            if earlier.link is request.link and (not is_marked or earlier.number == message.number):
+            if earlier.link is request.link and (not is_of_follower or earlier.number == message.number):
                 self._close(earlier)
-        must_yield = is_marked and self._engine.is_erasure_held
+        must_yield = is_of_follower and self._engine.is_erasure_held
         if obstacle := (_ERASING if must_yield else self._obstacle(message.epoch)):
             request.fail(codes.OVERLOADED, obstacle)
             return
         ends_s = self._clock.monotonic_s() + m.SNAPSHOT_LEASE_S
         lease = _Lease(request.link, message.number, self._engine.snapshot(), self._clock.wall_ms(), ends_s)
-        lease.is_of_follower = is_marked
+        lease.is_of_follower = is_of_follower
         self._leases.append(lease)
         self._engine.groups.pause()
-        lease.pause = self._timers.call_later(message.pause_ms / 1000, partial(self._resume, lease))
+        lease.pause = self._timers.call_later(message.pause_ms / 1000, partial(self._end_pause, lease))
         if isinstance(message, m.TakeMarkedSnapshot):
             changes = self._changed.on_snapshot(request.link, message.mark, message.since)
             lease.changes = changes
             count = m.CHANGES_UNKNOWN if changes is None else len(changes)
-            request.reply(m.MarkedSnapshotReply(request.number, lease.time_ms, 1, count))
+            request.reply(m.MarkedSnapshotReply(request.number, lease.time_ms, is_paused=1, changes=count))
         else:
-            request.reply(m.SnapshotReply(request.number, lease.time_ms, 1))
+            request.reply(m.SnapshotReply(request.number, lease.time_ms, is_paused=1))
 
     def _obstacle(self, epoch: int) -> str:
         """Return why no snapshot can be taken now, or ""."""
@@ -178,7 +181,7 @@ class Snapshots:
         if (lease := self._renewed(request, message.snapshot)) is None:
             return
         was_paused = lease.pause is not None
-        self._resume(lease)
+        self._end_pause(lease)
         if not message.keep:
             self._close(lease)
         request.reply(m.SnapshotReply(request.number, lease.time_ms, int(was_paused)))
@@ -187,14 +190,14 @@ class Snapshots:
         self.last_backup_ms = self._clock.wall_ms()
         if self._engine.has_reserve:
             self._engine.put_meta(_LAST_BACKUP, self.last_backup_ms.to_bytes(8, "big"), sync=True, callback=None)
-        request.reply(m.SnapshotReply(request.number, self.last_backup_ms, 0))
+        request.reply(m.SnapshotReply(request.number, self.last_backup_ms, is_paused=0))
 
     def _note_point(self, request: Request, time_ms: int) -> None:
         # A time in the future would keep the alert silent after the follower has stopped.
         self.last_point_ms = max(0, min(time_ms, self._clock.wall_ms()))
         if self._engine.has_reserve:  # a power cut only makes the point seem older, so the write needs no sync
             self._engine.put_meta(_LAST_POINT, self.last_point_ms.to_bytes(8, "big"), sync=False, callback=None)
-        request.reply(m.SnapshotReply(request.number, self.last_point_ms, 0))
+        request.reply(m.SnapshotReply(request.number, self.last_point_ms, is_paused=0))
 
     def _read(self, request: Request, message: m.ReadSnapshot | m.LookUpRows) -> None:
         if (lease := self._renewed(request, message.snapshot)) is None:
@@ -240,7 +243,7 @@ class Snapshots:
         request.fail(codes.INVALID_REQUEST, _CLOSED)
         return None
 
-    def _resume(self, lease: _Lease) -> None:
+    def _end_pause(self, lease: _Lease) -> None:
         if lease.pause is not None:
             lease.pause.cancel()
             lease.pause = None
@@ -248,7 +251,7 @@ class Snapshots:
 
     def _close(self, lease: _Lease) -> None:
         self._leases.remove(lease)
-        self._resume(lease)
+        self._end_pause(lease)
         lease.snapshot.close()
 
 

@@ -82,7 +82,7 @@ class Evictor:
         self._usage = usage
         self._wake = wake
         self._led: set[int] = set()
-        self._latest = b""
+        self._last_written_key = b""
         """The most recently written key of the store, which is protected from eviction.
 
         It is empty if that key is in a partition from which another node evicts.
@@ -110,12 +110,12 @@ class Evictor:
         self.gauge.on_change(at, size_bytes - live_size(key, before))
         self.recency.use(key, after, self._clock.monotonic_s())
         if size_bytes:
-            self._latest = key if size_bytes <= self.gauge.bytes_max else b""
+            self._last_written_key = key if size_bytes <= self.gauge.bytes_max else b""
         self._wake()
 
     def on_other_write(self) -> None:
         """Stop protecting this node's latest written key from eviction, because another node has seen a later write."""
-        self._latest = b""
+        self._last_written_key = b""
 
     def tick(self, now_s: float) -> None:
         """Evict keys if the store is over its size limit.
@@ -176,7 +176,7 @@ class Evictor:
                     return True
                 elif not (recency.listed_bytes or (recency.may_have_unlisted and not recency.needs_scan)):
                     return recency.needs_scan
-                elif (key := recency.pop()) and not self._begin(key):
+                elif (key := recency.pop()) and not self._try_evict(key):
                     return True  # all keys may be busy, so wait for the next event
                 if self._registers.loads.is_full:  # more large rows would delay the group commit (R192)
                     break
@@ -198,7 +198,7 @@ class Evictor:
                 ahead_bytes += report.unlisted_bytes + bytes_used_before(report.oldest, 1000 * (received.at_s - used_s))
         return ahead_bytes
 
-    def _begin(self, key: bytes) -> bool:
+    def _try_evict(self, key: bytes) -> bool:
         """Try to start the Paxos round that evicts `key`. Return False if the key must be kept for now.
 
         A key is kept if it is busy, or if it is the store's most recently written key. A kept key becomes the most
@@ -213,9 +213,9 @@ class Evictor:
         if not size_bytes or (body_expires_ms(body) and is_lock_record(body_content(body))):
             return True
         is_expired = 0 < body_expires_ms(body) <= self._clock.wall_ms()
-        if key == self._latest and size_bytes <= self.gauge.bytes_max and not is_expired:
+        if key == self._last_written_key and size_bytes <= self.gauge.bytes_max and not is_expired:
             mark("eviction-spares-latest-write")
-            self._keep(key)
+            self._spare(key)
             return False
         version = body_version(body)
         self._running += 1
@@ -226,10 +226,10 @@ class Evictor:
         mark("eviction-finds-key-busy")
         self._running -= 1
         self._running_bytes -= size_bytes
-        self._keep(key)
+        self._spare(key)
         return False
 
-    def _keep(self, key: bytes) -> None:
+    def _spare(self, key: bytes) -> None:
         if partition_of(key) in self._led:
             self.recency.use(key, self._registers.get(key).latest, self._clock.monotonic_s())
 
@@ -238,7 +238,7 @@ class Evictor:
         self._running_bytes -= size_bytes
         if result.code or not body_is_absent(result.body):
             mark("eviction-spares-key")
-            self._keep(key)
+            self._spare(key)
             if result.code or body_version(result.body) == version:  # no quorum, or a transaction has locked the key
                 self._is_paused = True
                 self._offers_after_s = self._clock.monotonic_s() + _FAILED_S

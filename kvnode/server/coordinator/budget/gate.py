@@ -47,6 +47,8 @@ It is enough for about 150,000 keys of 40 bytes.
 """
 _DELETE: Final = "delete keys"
 _WRITE_LESS: Final = "write less at once"
+_START_NODES: Final = "eviction needs a quorum, so start the nodes that are down"
+"""The remedies that the error of a full store can give. Only `_DELETE` may come about while a write waits."""
 
 
 class _Waiting(NamedTuple):
@@ -54,6 +56,14 @@ class _Waiting(NamedTuple):
     growth_bytes: int
     until_s: float
     resume: Resume
+
+
+class _RemoteKey(NamedTuple):
+    """A key of a transaction whose current size must come from node `replica`."""
+
+    name: bytes
+    placement: Placement
+    replica: int
 
 
 class _Demand:
@@ -189,30 +199,39 @@ class Budgets:
         demands = self._demands(steps, placement, message.name, fetched)
         until_s = min(until_s, request.started_s + _WAIT_S)
         for budget, demand in demands.items():
-            if demand.growth_bytes <= 0:
-                continue
-            size_bytes = budget.gauge.size_bytes()
-            remedy = self._remedy(budget, size_bytes, demand)
-            must_wait = budget.must_wait(size_bytes, demand.growth_bytes)
-            if not (remedy or must_wait) or self._fits_lock_allowance(budget, request, steps, demand):
-                continue
-            if remedy and fetched is None and (remote := self._remote_steps(message, steps)):
-                mark("full-store-fetches-sizes")
-                request.weigh(message.content)
-                rpc = self._rpcs.begin(request)
-                rpc.run(self._fetch(rpc, request, remote, self._clock.monotonic_s() + _FETCH_S, resume))
-                return False
-            if must_wait and remedy in ("", _DELETE) and self._clock.monotonic_s() < until_s:
-                request.weigh(message.content)
-                self._wait(budget, _Waiting(request, demand.growth_bytes, until_s, resume))
-                return False
-            if remedy:
-                self._refuse(budget, request, size_bytes, demand, remedy)
+            if demand.growth_bytes > 0 and not self._has_room(budget, demand, request, steps, until_s, resume):
                 return False
         for budget, demand in demands.items():
             if demand.growth_bytes:
                 budget.on_admitted(request, demand.growth_bytes)
         return True
+
+    def _has_room(
+        self, budget: StoreBudget, demand: _Demand, request: Request, steps: list[Step], until_s: float, resume: Resume
+    ) -> bool:
+        """Return whether one store lets a write grow it now. If not, the write waits or has been refused."""
+        size_bytes = budget.gauge.size_bytes()
+        remedy = self._remedy(budget, size_bytes, demand)
+        is_full = remedy != ""
+        must_wait = budget.must_wait(size_bytes, demand.growth_bytes)
+        if not (is_full or must_wait) or self._fits_lock_allowance(budget, request, steps, demand):
+            return True
+        message = request.message
+        # The growth has counted the keys of other nodes as new, although the write may only replace their values.
+        if is_full and request not in self._fetched and (remote := self._remote_keys(message, steps)):
+            mark("full-store-fetches-sizes")
+            request.weigh(message.content)
+            rpc = self._rpcs.begin(request)
+            rpc.run(self._fetch(rpc, request, remote, self._clock.monotonic_s() + _FETCH_S, resume))
+            return False
+        can_waiting_help = not is_full or remedy == _DELETE
+        if must_wait and can_waiting_help and self._clock.monotonic_s() < until_s:
+            request.weigh(message.content)
+            self._wait(budget, _Waiting(request, demand.growth_bytes, until_s, resume))
+            return False
+        if is_full:
+            self._refuse(budget, request, size_bytes, demand, remedy)
+        return not is_full
 
     def on_read(self, placement: Placement, key: bytes) -> None:
         """Note a read that did not pass through `admit`, so that its key is evicted later."""
@@ -259,7 +278,7 @@ class Budgets:
         if budget.evictor is None:
             return _DELETE if size_bytes + demand.growth_bytes > bytes_max else ""
         if size_bytes > budget.ceiling_bytes and not demand.placement.voters.can_complete_round(self._peers.up):
-            return "eviction needs a quorum, so start the nodes that are down"
+            return _START_NODES
         return ""
 
     def _refuse(self, budget: StoreBudget, request: Request, size_bytes: int, demand: _Demand, remedy: str) -> None:
@@ -282,19 +301,16 @@ class Budgets:
 
     # -- the keys of a transaction on other replicas
 
-    def _remote_steps(self, message: Any, steps: list[Step]) -> list[tuple[Step, Placement, int]]:
-        """Return the steps of a multi-key transaction that need their key's current size from another node.
-
-        Each element is a tuple of the step, the key's placement, and the index of the replica to ask.
-        """
-        remote: list[tuple[Step, Placement, int]] = []
+    def _remote_keys(self, message: Any, steps: list[Step]) -> list[_RemoteKey]:
+        """Return the keys of a multi-key transaction whose current sizes only another node knows."""
+        remote: list[_RemoteKey] = []
         if isinstance(message, m.Mutate) and message.action == m.ATOMIC:
             for step in steps:
                 placement = self._view.of(step.name)
                 if placement.store.bytes_max and step.check != m.CHECK_ABSENT:
                     replica = self._replica_to_ask(placement)
                     if replica not in (-1, self._view.local):
-                        remote.append((step, placement, replica))
+                        remote.append(_RemoteKey(step.name, placement, replica))
         return remote
 
     def _replica_to_ask(self, placement: Placement) -> int:
@@ -307,18 +323,15 @@ class Budgets:
         replicas = [index for index in placement.owners if self._peers.responsive >> index & 1]
         return leader if leader in replicas else replicas[0] if replicas else -1
 
-    def _fetch(
-        self, rpc: Rpc, request: Request, remote: list[tuple[Step, Placement, int]], until_s: float, resume: Resume
-    ) -> Steps:
+    def _fetch(self, rpc: Rpc, request: Request, remote: list[_RemoteKey], until_s: float, resume: Resume) -> Steps:
         """Fetch the sizes of a transaction's keys from other replicas, and then check its size limits again.
 
-        Each element of `remote` is a tuple of a step, its key's placement, and the replica to ask. The keys are read
-        one at a time, to bound memory.
+        The keys are read one at a time, to bound memory.
         """
         fetched: dict[bytes, int] = {}
-        for step, placement, replica in remote:
+        for name, placement, replica in remote:
             if self._clock.monotonic_s() < until_s:
-                fetched[step.name] = yield from fetch_held_bytes(rpc, step.name, placement, replica, until_s)
+                fetched[name] = yield from fetch_held_bytes(rpc, name, placement, replica, until_s)
         self._fetched[request] = fetched
         try:
             resume(request)

@@ -23,7 +23,7 @@ _SILENCE_S: Final = 4 * REFRESH_S
 _NUMBER_MAX: Final = 1 << 56
 
 
-class Received:
+class ReceivedReport:
     """The latest budget report of another node, and when it arrived."""
 
     def __init__(self, report: m.BudgetReport, at_s: float) -> None:
@@ -57,7 +57,7 @@ class Gauge:
 
         The value dates from the latest measurement, which a call of `size_bytes` may refresh.
         """
-        self.reports: list[Received] = []
+        self.reports: list[ReceivedReport] = []
         """The latest budget reports of the other nodes, as of the last tick.
 
         A node is left out if it is unresponsive or has stopped reporting.
@@ -67,18 +67,19 @@ class Gauge:
         self._peers = peers
         self._usage = usage
         self._created_s = now_s
-        self._received: dict[int, Received] = {}
+        self._received: dict[int, ReceivedReport] = {}
         self._has_counted = False
         self._owners: list[tuple[int, ...]] = []
-        self._local: list[int] = []
-        self._own: set[int] = set()
+        self._replicated: list[int] = []
+        self._measured: set[int] = set()
         """The partitions whose sizes this node computes from its own rows.
 
         These are the partitions whose sizes it reports to other nodes, plus any local partition that no node reports.
         """
         self._sizes: list[int] = []
         self._total_bytes = 0
-        self._followed = (-1, -1)
+        self._leaders_chosen_for = (-1, -1)
+        """The bitmasks of the ready and the counting nodes from which `leaders` was computed."""
         self._changed_bytes = 0
         """The value of `StoreUsage.changed_bytes` at the time when the partition sizes were last read.
 
@@ -95,13 +96,13 @@ class Gauge:
         self.bytes_max = store.bytes_max
         self.nodes = 1 + len(view.others)
         self._owners = [each.owners for each in placements]
-        self._local = [at for at, each in enumerate(placements) if each.is_local]
-        self._followed = (-1, -1)
+        self._replicated = [partition for partition, each in enumerate(placements) if each.is_local]
+        self._leaders_chosen_for = (-1, -1)
         if len(self._sizes) != len(placements):
             self._sizes = [0] * len(placements)
             self._total_bytes = 0
-            self._own = set(self._local)
-            self._count()
+            self._measured = set(self._replicated)
+            self._measure()
 
     def on_report(self, index: int, report: m.BudgetReport, now_s: float) -> bool:
         """Record the budget report of node `index`, and return whether to send it one back. Raises MessageError."""
@@ -109,12 +110,12 @@ class Gauge:
         numbers += [number for pairs in (report.sizes, report.oldest) for pair in pairs for number in pair]
         if min(numbers) < 0 or max(numbers) > _NUMBER_MAX:
             raise m.MessageError("a budget report has a number that is out of range")
-        for at, size_bytes in report.sizes:
-            if at < len(self._sizes) and at not in self._own:
-                self._set(at, size_bytes)
+        for partition, size_bytes in report.sizes:
+            if partition < len(self._sizes) and partition not in self._measured:
+                self._set_size(partition, size_bytes)
         before = self._received.get(index)
         if before is None:
-            self._received[index] = Received(report, now_s)
+            self._received[index] = ReceivedReport(report, now_s)
             return True
         is_new = before.report.state != report.state or now_s > before.at_s + _SILENCE_S
         before.report = report
@@ -128,8 +129,8 @@ class Gauge:
         disk or a broken link reports only those without a current replica, so that their eviction goes on.
         """
         peers = self._peers
-        partitions = self._usage.partitions
-        self._has_counted = self._has_counted or all(partitions[at] is not None for at in self._local)
+        usages = self._usage.partitions
+        self._has_counted = self._has_counted or all(usages[partition] is not None for partition in self._replicated)
         is_complete = self._has_counted and not (peers.health.is_stalled or peers.health.unheard)
         self.state = m.BUDGET_BEHIND if is_behind else m.BUDGET_READY if is_complete else m.BUDGET_COUNTING
         states = {peers.view.local: self.state}
@@ -147,52 +148,52 @@ class Gauge:
                 self.reports.append(received)
         ready = sum([1 << index for index, state in states.items() if state == m.BUDGET_READY])
         counting = sum([1 << index for index, state in states.items() if state == m.BUDGET_COUNTING])
-        if (ready, counting) != self._followed:
-            self._followed = (ready, counting)
+        if (ready, counting) != self._leaders_chosen_for:
+            self._leaders_chosen_for = (ready, counting)
             self._find_leaders(ready, counting)
-        self._count()
+        self._measure()
 
     def _find_leaders(self, ready: int, counting: int) -> None:
         local = self._peers.view.local
-        replicated = set(self._local)
+        replicated = set(self._replicated)
         self.led = set()
-        self._own = set()
-        for at, owners in enumerate(self._owners):
+        self._measured = set()
+        for partition, owners in enumerate(self._owners):
             candidates = [index for index in owners if ready >> index & 1]
             candidates += [index for index in owners if counting >> index & 1]
-            leader = self.leaders[at] = candidates[0] if candidates else -1
-            if at in replicated and leader in (local, -1):
-                self._own.add(at)
+            leader = self.leaders[partition] = candidates[0] if candidates else -1
+            if partition in replicated and leader in (local, -1):
+                self._measured.add(partition)
                 if leader == local:
-                    self.led.add(at)
+                    self.led.add(partition)
 
-    def _count(self) -> None:
+    def _measure(self) -> None:
         """Update the sizes of the partitions that this node counts from its own rows.
 
         A partition whose counts are being rebuilt keeps its previous size.
         """
         self._changed_bytes = self._usage.changed_bytes(self.store.name)
         own_bytes = 0
-        for at in self._own:
-            partition = self._usage.partitions[at]
-            if partition is not None:
-                counts = partition.stores.get(self.name)
-                self._set(at, 0 if counts is None else counts.live_bytes)
-            own_bytes += self._sizes[at]
+        for partition in self._measured:
+            usage = self._usage.partitions[partition]
+            if usage is not None:
+                counts = usage.stores.get(self.name)
+                self._set_size(partition, 0 if counts is None else counts.live_bytes)
+            own_bytes += self._sizes[partition]
         self.own_bytes = own_bytes
 
-    def _set(self, at: int, size_bytes: int) -> None:
-        self._total_bytes += size_bytes - self._sizes[at]
-        self._sizes[at] = size_bytes
+    def _set_size(self, partition: int, size_bytes: int) -> None:
+        self._total_bytes += size_bytes - self._sizes[partition]
+        self._sizes[partition] = size_bytes
 
-    def on_change(self, at: int, grown_bytes: int) -> None:
-        """Add `grown_bytes` to the size of partition number `at`, but only while its rows are being recounted.
+    def on_change(self, partition: int, grown_bytes: int) -> None:
+        """Add `grown_bytes` to the size of `partition`, but only while its rows are being recounted.
 
         Otherwise the size would stay fixed during a recount, and evictions would seem to free nothing.
         """
-        if self._usage.partitions[at] is None:
-            grown_bytes = max(grown_bytes, -self._sizes[at])
-            self._set(at, self._sizes[at] + grown_bytes)
+        if self._usage.partitions[partition] is None:
+            grown_bytes = max(grown_bytes, -self._sizes[partition])
+            self._set_size(partition, self._sizes[partition] + grown_bytes)
             self.own_bytes += grown_bytes
 
     def size_bytes(self) -> int:
@@ -202,8 +203,10 @@ class Gauge:
         """
         drift_bytes = abs(self._usage.changed_bytes(self.store.name) - self._changed_bytes)
         distance_bytes = abs(self.bytes_max - self._total_bytes)
-        if drift_bytes and 2 * self.nodes * drift_bytes + self.bytes_max // 8 >= distance_bytes:
-            self._count()
+        # Every other node may have drifted as far as this one.
+        may_reach_limit = 2 * self.nodes * drift_bytes + self.bytes_max // 8 >= distance_bytes
+        if drift_bytes and may_reach_limit:
+            self._measure()
         return self._total_bytes
 
     def excess_bytes(self) -> int:
@@ -215,8 +218,12 @@ class Gauge:
 
         A partition is left out if its size is not known yet.
         """
-        self._count()
-        return [(at, self._sizes[at]) for at in self.led if self._sizes[at] or self._usage.partitions[at] is not None]
+        self._measure()
+        return [
+            (partition, self._sizes[partition])
+            for partition in self.led
+            if self._sizes[partition] or self._usage.partitions[partition] is not None
+        ]
 
 
 def awaits_backlog(registers: Registers, peers: Peers) -> bool:

@@ -157,7 +157,7 @@ class Recency:
         rows, is_end = self._registers.scans.some_rows(start, end, _SCAN_ROWS, _SCAN_BYTES)
         self._cursor = b"" if is_end else rows[-1][0] + b"\0"
         found = [
-            (0 < body_expires_ms(visible_body(state)) <= now_ms, key)
+            (_has_expired(state, now_ms), key)
             for key, state in rows
             if key not in self._listed and live_size(key, state)
         ]
@@ -188,6 +188,10 @@ class Recency:
                 if not pairs or 4 * total_bytes >= 5 * pairs[-1][1]:
                     pairs.append((max(0, round(1000 * (now_s - use.at_s))), total_bytes))
         return [*pairs, (0, self.listed_bytes - self.expired_bytes)]
+
+
+def _has_expired(state: KeyState, now_ms: int) -> bool:
+    return 0 < body_expires_ms(visible_body(state)) <= now_ms
 
 
 def bytes_used_before(oldest: list[tuple[int, int]], idle_ms: float) -> int:

@@ -102,11 +102,11 @@ class StoreBudget:
         self._clock = clock
         self._send = send
         self._engine = engine
-        self._meta = f"budget/{gauge.store.name}"
+        self._meta_name = f"budget/{gauge.store.name}"
         """The metadata entry with the last limit that was checked, so that a restart does not make it look new."""
         self._growing = _InFlight()
         self._shrinking = _InFlight()
-        self._backlog_bytes = -1
+        self._tolerated_excess_bytes = -1
         """The extra bytes by which the store may exceed its size limit before writes wait, or -1 if not measured yet.
 
         This allowance keeps writes from waiting while the store shrinks to a lowered limit. It is the smallest excess
@@ -138,13 +138,13 @@ class StoreBudget:
 
         The next tick sends a budget report, and measures again how far the store is over its size limit.
         """
-        self._backlog_bytes = -1
+        self._tolerated_excess_bytes = -1
         self._sent_s = -inf
 
     def stop(self) -> None:
         """React to the removal of the store's size limit."""
         self.is_stopped = True
-        self._engine.remove_meta(self._meta, sync=False, callback=None)
+        self._engine.remove_meta(self._meta_name, sync=False, callback=None)
 
     # -- writes
 
@@ -154,7 +154,7 @@ class StoreBudget:
         if self.evictor is None:
             return self.gauge.bytes_max
         margin_bytes = max(_MARGIN_BYTES_MIN, int(_MARGIN * self.gauge.bytes_max))
-        return self.gauge.bytes_max + margin_bytes + max(0, self._backlog_bytes)
+        return self.gauge.bytes_max + margin_bytes + max(0, self._tolerated_excess_bytes)
 
     def _growing_bytes(self) -> int:
         """Return the bytes that this node's writes in flight add to the store.
@@ -219,8 +219,13 @@ class StoreBudget:
         self._shrinking.tick()
         size_bytes = gauge.size_bytes()
         excess_bytes = max(0, size_bytes - gauge.bytes_max)
-        if self._backlog_bytes < 0 or excess_bytes < self._backlog_bytes or is_behind or gauge.awaits_reports:
-            self._backlog_bytes = excess_bytes
+        if (
+            self._tolerated_excess_bytes < 0
+            or excess_bytes < self._tolerated_excess_bytes
+            or is_behind
+            or gauge.awaits_reports
+        ):
+            self._tolerated_excess_bytes = excess_bytes
         self._check_new_budget()
         if self.evictor is not None:
             self.evictor.tick(now_s)
@@ -311,11 +316,11 @@ class StoreBudget:
         if not is_above and gauge.state == m.BUDGET_COUNTING:
             return
         limit = str(gauge.bytes_max).encode()
-        is_known = not self._checked_bytes_max and self._engine.load_meta(self._meta) == limit
+        is_known = not self._checked_bytes_max and self._engine.load_meta(self._meta_name) == limit
         self._checked_bytes_max = gauge.bytes_max
         if is_known:
             return
-        self._engine.put_meta(self._meta, limit, sync=False, callback=None)
+        self._engine.put_meta(self._meta_name, limit, sync=False, callback=None)
         self._lowered_from_bytes = size_bytes if is_above else 0
         self._lowered_s = self._clock.monotonic_s()
         if is_above:

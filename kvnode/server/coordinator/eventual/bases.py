@@ -24,7 +24,7 @@ from kvnode.server.cluster.timings import undecided_wait_s
 from kvnode.server.coordinator.eventual.conversion import Conversion
 from kvnode.server.coordinator.eventual.turns import Turns
 from kvnode.server.coordinator.eventual.write import EventualWrite
-from kvnode.server.coordinator.request import error_text
+from kvnode.server.coordinator.replies import error_text
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.replica.cached_register import CachedRegister

@@ -40,7 +40,8 @@ from kvnode.server.coordinator.eventual.conversion import Conversion
 from kvnode.server.coordinator.eventual.read_fanout import EventualRead, ReadFanout
 from kvnode.server.coordinator.eventual.replication import Batch, PendingWrite, Replication
 from kvnode.server.coordinator.eventual.turns import Turns
-from kvnode.server.coordinator.request import Request, error_text
+from kvnode.server.coordinator.replies import error_text
+from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.ring_change import guarded_rpc, is_from_other_ring
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
@@ -127,12 +128,12 @@ class CrdtWrites:
         else:
             self._begin(write, crdt_op, b"")
 
-    def _begin(self, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> None:
+    def _begin(self, write: _CrdtWrite, crdt_op: CrdtOp, majority_state: bytes) -> None:
         rpc = guarded_rpc(self._rpcs, write.request, write.placement)
-        rpc.run(self._merge(rpc, write, crdt_op, found if is_crdt(found) else b""))
+        rpc.run(self._merge(rpc, write, crdt_op, majority_state if is_crdt(majority_state) else b""))
 
-    def _merge(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> Steps:
-        """Wait until `crdt_op` can be applied, and apply it. `found` is the state of a majority, or empty."""
+    def _merge(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, majority_state: bytes) -> Steps:
+        """Wait until `crdt_op` can be applied, and apply it. `majority_state` is the state of a majority, or empty."""
         request = write.request
         key = write.key
         deadline_s = write.deadline_s
@@ -154,12 +155,12 @@ class CrdtWrites:
         if has_turn:
             yield from self._turns.take(rpc, write)
         # An operation on an expired value would expire with it. Only a Paxos round ends that value on all replicas.
-        if self._has_expired(key, found):
+        if self._has_expired(key, majority_state):
             mark("merge-finds-expired-value")
             left_s = deadline_s - self._clock.monotonic_s()
             result = yield from self._strong.read(rpc, key, write.placement, max(0, int(left_s * 1000)))
             # The read misses an expired value that is not durable yet.
-            if result.code or self._has_expired(key, found):
+            if result.code or self._has_expired(key, majority_state):
                 mark("merge-cannot-expire-value")
                 request.fail(result.code or codes.OVERLOADED, error_text(result, is_write=True) if result.code else "")
                 return
@@ -173,22 +174,22 @@ class CrdtWrites:
         if has_turn:
             self._turns.end(write)  # `_apply` stores the result before it first waits
         if not self._conversion.refuses(write, self._registers.get(key).latest):  # again, after the waits
-            yield from self._apply(rpc, write, crdt_op, found)
+            yield from self._apply(rpc, write, crdt_op, majority_state)
 
-    def _apply(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> Steps:
-        """Apply `crdt_op` to the join of the local state and `found`, and replicate the result."""
+    def _apply(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, majority_state: bytes) -> Steps:
+        """Apply `crdt_op` to the join of the local state and `majority_state`, and replicate the result."""
         request = write.request
         key = write.key
         # No other operation may run between this read and the write below, or both would get the same operation number.
         # For the same reason, start from the latest state, even if it is not durable yet.
         register = self._registers.get(key)
-        before = join(visible_body(register.latest), found)
+        before = join(visible_body(register.latest), majority_state)
         self._work.add(work_bytes(before, crdt_op))
         timestamp = self._hlc.issue(self._clock.wall_ms(), version_timestamp(body_version(before)))
         try:
             body = apply_op(before, crdt_op, Origin(self._hlc.writer, self._since, timestamp))
         except LimitExceeded:  # show only the durable state, because a crash could undo the rest
-            request.reply(m.Conflict(request.number, join(visible_body(register.durable), found)))
+            request.reply(m.Conflict(request.number, join(visible_body(register.durable), majority_state)))
             return
         # Any value but the committed one is replicated even if unchanged: it may not be durable, or only on one node.
         if body == register.latest.committed.body and not register.latest.overlay:
@@ -204,7 +205,8 @@ class CrdtWrites:
             _, refusal = yield NEXT_REPLY
             if isinstance(refusal, m.Refused) and refusal.code == m.STALE_WRITE:
                 mark("merge-restarts-with-stale-state")
-                request.restart()  # `found` is old and unchanged, and may have been purged since the read (R220)
+                # `majority_state` is old and unchanged, and may have been purged since the read (R220).
+                request.restart()
                 return
             # A node that does not vote in the new ring yet may need long to clear its old rows, so do not wait (R42).
             request.fail(codes.QUORUM_UNREACHABLE if is_from_other_ring(refusal) else codes.OVERLOADED)
@@ -225,11 +227,11 @@ class CrdtWrites:
         if crdt_op.tag == TAG_SIBLINGS:
             self.siblings_max = max(self.siblings_max, len(decode(content).dots))
 
-    def _has_expired(self, key: bytes, found: bytes) -> bool:
+    def _has_expired(self, key: bytes, majority_state: bytes) -> bool:
         local = visible_body(self._registers.get(key).latest)
-        if not (self._is_past_expiry(local) or self._is_past_expiry(found)):  # this usually saves the join
+        if not (self._is_past_expiry(local) or self._is_past_expiry(majority_state)):  # this usually saves the join
             return False
-        body = join(local, found)
+        body = join(local, majority_state)
         return not body_is_absent(body) and self._is_past_expiry(body)
 
     def _is_past_expiry(self, body: bytes) -> bool:

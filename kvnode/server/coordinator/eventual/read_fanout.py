@@ -51,17 +51,17 @@ class EventualRead:
     """A client's read of one key from `r` replicas."""
 
     def __init__(
-        self, request: Request, key: bytes, placement: Placement, r: int, asked: int, deadline_s: float
+        self, request: Request, key: bytes, placement: Placement, r: int, client_r: int, deadline_s: float
     ) -> None:
         self.request = request
         self.key = key
         self.placement = placement
         self.r = r
-        self.asked = asked
+        self.client_r = client_r
         """The client's R, which a stalled disk may have raised to `r` (R186)."""
         self.deadline_s = deadline_s
         self.has_awaited_intent = False
-        self.is_next = False
+        self.has_left_queue = False
         """Whether it has just left the queue of reads that wait to join states, and so may pass them (R221)."""
         self.responders = 0
         """Bitmask of the replicas whose replies formed the quorum."""
@@ -162,7 +162,7 @@ class ReadFanout:
     def _send(self, attempt: _Attempt, replicas: tuple[int, ...], kind: RequestKind) -> None:
         self._attempts[attempt] = None
         # A read that has waited reserves its memory at once, or all the waiting reads would start together.
-        needs_room = not attempt.uses_digests or attempt.read.is_next
+        needs_room = not attempt.uses_digests or attempt.read.has_left_queue
         if not needs_room or self._reserve_join(attempt):
             self._batcher.send(attempt, replicas, kind, (attempt.read.key,), len(attempt.read.key))
 
@@ -183,9 +183,9 @@ class ReadFanout:
             return True
         # A new read must not pass the waiting ones, or they could starve.
         is_free = self._crdt_bytes < STEP_BYTES_MAX and not self._waiting
-        if read.is_next or is_free:
+        if read.has_left_queue or is_free:
             attempt.crdt_bytes = size_bytes
-            read.is_next = False
+            read.has_left_queue = False
             self._crdt_bytes += size_bytes
             return True
         self.end(attempt)
@@ -197,7 +197,7 @@ class ReadFanout:
         while self._waiting and self._crdt_bytes < STEP_BYTES_MAX and not self._rpcs.is_stopped:
             read = self._waiting.popleft()
             if may_continue(self._view, read.request, read.placement):
-                read.is_next = True
+                read.has_left_queue = True
                 self._rpcs.errors.run(read.request, partial(self.begin, read))
 
     # -- replies

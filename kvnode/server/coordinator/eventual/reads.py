@@ -30,7 +30,8 @@ from kvnode.server.coordinator.authorization import deny_if_revoked
 from kvnode.server.coordinator.eventual.read_fanout import EventualRead, ReadFanout
 from kvnode.server.coordinator.eventual.watches import Watches
 from kvnode.server.coordinator.read_repair import ReadRepair
-from kvnode.server.coordinator.request import Request, error_text
+from kvnode.server.coordinator.replies import error_text
+from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.ring_change import guarded_rpc, may_continue
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
@@ -79,15 +80,17 @@ class EventualReads:
             self._reply(request, key_state.committed.body)
         return reason
 
-    def read(self, request: Request, key: bytes, placement: Placement, r: int, asked: int, deadline_s: float) -> None:
+    def read(
+        self, request: Request, key: bytes, placement: Placement, r: int, client_r: int, deadline_s: float
+    ) -> None:
         """Reply with the newest visible version among `r` replicas, and read-repair those that are behind (R31).
 
-        `asked` is the client's R. Only a stalled disk makes `r` greater (R186).
+        `client_r` is the client's R. Only a stalled disk makes `r` greater (R186).
         """
         if r <= 1:
             self._read_locally(request, key, placement, deadline_s, is_watch=False)
         elif placement.voters.includes_at_least(self._peers.up, r):
-            self.fanout.begin(EventualRead(request, key, placement, r, asked, deadline_s))
+            self.fanout.begin(EventualRead(request, key, placement, r, client_r, deadline_s))
         else:
             request.fail_no_quorum(self._peers, placement, r, is_write=False)
 
@@ -126,7 +129,7 @@ class EventualReads:
                 rpc = guarded_rpc(self._rpcs, request, placement)
                 rpc.run(
                     self._read_in_doubt(
-                        rpc, EventualRead(request, key, placement, r=1, asked=1, deadline_s=deadline_s), must_settle
+                        rpc, EventualRead(request, key, placement, r=1, client_r=1, deadline_s=deadline_s), must_settle
                     )
                 )
                 return
@@ -159,10 +162,10 @@ class EventualReads:
         placement = read.placement
         if not may_miss_strong_write(states, body, self._event_clock.now_ms()):
             self._reply(read.request, body, read)
-        elif must_include_strong_writes(placement.voters, read.asked, placement.store.w):
+        elif must_include_strong_writes(placement.voters, read.client_r, placement.store.w):
             mark("eventual-read-finds-proposal")
             # Only eventual writes need more replicas than a strong read's quorum.
-            self._read_strongly(read, read.asked if any(state.overlay for state in states) else 0)
+            self._read_strongly(read, read.client_r if any(state.overlay for state in states) else 0)
         elif not read.has_awaited_intent and any(has_write_intent(state) for state in states):
             mark("eventual-read-finds-intent")
             # The client may know that the transaction has committed. One wait is the limit, to stay available (R56).

@@ -53,7 +53,7 @@ class Watches:
         self._waits: dict[bytes, dict[int, _Wait]] = {}
         self._by_link: dict[Link, dict[int, tuple[bytes, int]]] = {}
         """An index into `_waits`: maps a client's link, and then a request number, to a (key, watch number) tuple."""
-        self._last = 0
+        self._last_number = 0
         self._soon: set[bytes] = set()
         """Keys to check in the next event-loop iteration."""
         self._unwritten: set[bytes] = set()
@@ -70,7 +70,7 @@ class Watches:
 
         If the watch is cancelled first, `request` gets a reply and `callback` is not called. Raises DamagedRow.
         """
-        self._last = number = self._last + 1
+        self._last_number = number = self._last_number + 1
         timer = self._timers.call_later(wait_s, partial(self._end, key, number))
         self._waits.setdefault(key, {})[number] = _Wait(request, seen, timer, callback)
         self._by_link.setdefault(request.link, {})[request.number] = key, number
@@ -127,6 +127,7 @@ class Watches:
         body = exposed_body(register.durable)
         visible = body_version(body)
         is_absent = body_is_absent(body)
+        # To a client that has seen no version, a tombstone is no news.
         due = [number for number, wait in waits.items() if wait.seen < visible and (wait.seen or not is_absent)]
         for number in [number for number, wait in waits.items() if wait.seen > visible and number not in self._behind]:
             self._behind.add(number)

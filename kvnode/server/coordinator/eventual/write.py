@@ -36,7 +36,7 @@ class State(Enum):
 class EventualWrite(PendingWrite):
     """A last-write-wins put or delete."""
 
-    __slots__ = ("consults", "content", "only_needs_version", "stamp", "state", "token", "ttl_ms", "version")
+    __slots__ = ("content", "min_queried", "only_needs_version", "stamp", "state", "token", "ttl_ms", "version")
 
     def __init__(
         self, request: Request, key: bytes, placement: Placement, deadline_s: float, w: int, token: Version
@@ -52,14 +52,14 @@ class EventualWrite(PendingWrite):
         self.version = NO_VERSION
         self.content = b""
         self.ttl_ms = 0
-        self.consults = 0
+        self.min_queried = 0
         """The number of replicas whose versions the write must exceed even if W is no majority (R186)."""
 
     def replicas_to_query(self) -> int:
         """Return from how many replicas the write needs versions, or 0 if the local state is enough."""
         # A minority need not overlap the replicas of an earlier write, so its versions would guarantee nothing.
         is_majority = self.w > 1 and self.placement.voters.is_majority(self.w)
-        return max(self.consults, self.w if is_majority else 0)
+        return max(self.min_queried, self.w if is_majority else 0)
 
     def assign(self, version: Version, is_absent: bool) -> None:
         """Give the write its version, and store the encoded write in `entry`, ready to send to the replicas.

@@ -1,14 +1,8 @@
 """Queue the admitted requests that have not started yet, share the node fairly, and shed load when it is overloaded.
 
-Requests are either *slow* or *quick*. Each class has its own share of the event loop and one queue per *tenant* (a
-user, or a connection without one), so a request never waits behind one of the other class (R135). Messages from other
-nodes are never delayed, because they belong to work that has already started.
-
-*Slow* requests (SCAN, STATUS, EXPLAIN, repair) run one per event-loop iteration, or immediately if their class is idle.
-While other requests are waiting, each slow request is followed by a pause of its own duration. That leaves half of the
-time for other work. Some slow requests are usually short, such as a page of keys. These run back to back for
-`_SLICE_S`, or longer if other work has delayed them. If they really were short, the next ones start in the next
-iteration, without a pause. Slow requests are never rejected to shed load.
+Requests are either *quick* or *slow*, such as a scan, which `slow_requests` paces. Each class has its own share of the
+event loop and one queue per *tenant* (a user, or a connection without one), so a request never waits behind one of the
+other class (R135). Messages from other nodes are never delayed, because they belong to work that has already started.
 
 *Quick* requests are the requests for one key. A limited number of them start in each iteration, and those that start
 together share Paxos rounds (R14). A quick request is rejected (NOT_APPLIED, nothing was sent) if its expected wait
@@ -37,6 +31,7 @@ from kvclient.wire import codes
 from kvnode.server.cluster.error_boundary import ErrorBoundary
 from kvnode.server.cluster.peers import Link
 from kvnode.server.coordinator.request import Request, RequestHandlers
+from kvnode.server.coordinator.scheduling.slow_requests import SlowRequests, Work
 from kvnode.server.coordinator.scheduling.tenant_queues import TenantQueues
 from kvnode.server.replica.load_meter import LoadMeter
 from kvnode.server.runtime import Runtime
@@ -70,13 +65,6 @@ If rounds exceed their usual duration by this much, fewer queued requests start 
 TEXT: Final = "this node is overloaded; retry later and reduce the request rate"
 _SHARE_S_MAX: Final = 0.1
 _SMOOTHING: Final = 0.1
-_SLICE_S: Final = 0.001
-_SLICE_S_MAX: Final = 0.05
-"""The longest run of short slow requests, however long other work has delayed them."""
-_SLICE_REQUESTS_MAX: Final = 32
-"""Maximum number of slow requests, such as scans, that run back to back before other work gets a turn."""
-
-Work = Callable[[], None]
 
 
 class Rounds(Protocol):
@@ -116,40 +104,29 @@ class Backlog:
         """True while some tenant's new requests are rejected, regardless of their timeouts."""
         self._runtime = runtime
         self._begin = begin
-        self._errors = errors
         self._quick: TenantQueues[float] = TenantQueues()
         """The queued requests for single keys, each with its monotonic deadline."""
-        self._slow: TenantQueues[tuple[Work, bool]] = TenantQueues()
-        """The queued slow requests, such as scans, each with its work and whether that is usually short."""
-        self._is_slow_busy = False
-        """True while a slow request, such as a scan, is running, and during the pause after it."""
-        self._slice_s, self._slice_requests = 0.0, 0
-        """The total duration and the count of the slow requests (such as scans) in the current run.
-
-        A run is a series of slow requests with no pause between them.
-        """
-        self._slice_s_max = _SLICE_S
+        self._slow = SlowRequests(runtime, errors)
         self._is_armed = False
         self._share = SHARE_MAX
-        self._usual_s = 0.0
+        self._usual_round_s = 0.0
         """The usual duration of a Paxos round, measured while no request is queued.
 
         Much longer rounds indicate overload.
         """
-        self._each_s = 0.0
+        self._start_interval_s = 0.0
         """Average time between the starts of two queued requests."""
-        self._began_s = self._begun = 0.0
-        """The monotonic time at which the current measurement of the rate of request starts began.
+        self._measured_since_s = self._measured_starts = 0.0
+        """The beginning of the measurement of `_start_interval_s`, and the requests started since then.
 
-        `_begun` counts the requests started since then, and `_each_s` is computed from the two. The elapsed time and
-        the count are both halved periodically, so that old samples lose weight.
+        The elapsed time and the count are both halved periodically, so that old samples lose weight.
         """
         self._is_persistent = False
         """Whether the node is under sustained load.
 
         It becomes true once requests have been queueing for a second, and false after a second without queueing.
         """
-        self._since_s = 0.0
+        self._persistence_confirmed_s = 0.0
         """The last monotonic time at which the queueing delay agreed with the sustained-load flag `_is_persistent`.
 
         The flag flips once the delay has disagreed with it for `PERSISTENT_S`.
@@ -193,7 +170,7 @@ class Backlog:
         is_shed = self._is_persistent and wait_s > WAIT_S_MAX
         if is_shed:
             self.is_shedding = True
-            self._since_s = now_s  # the queue is short only because requests are being rejected
+            self._persistence_confirmed_s = now_s  # the queue is short only because requests are being rejected
         if is_shed or wait_s > timeout_s / 2:
             request.fail(codes.OVERLOADED, TEXT)
         else:
@@ -202,7 +179,7 @@ class Backlog:
                 self._arm()
 
     def _expected_wait_s(self, link: Link) -> float:
-        return self._quick.starts_ahead(link) * self._each_s
+        return self._quick.starts_ahead(link) * self._start_interval_s
 
     def _arm(self) -> None:
         self._is_armed = True
@@ -216,19 +193,21 @@ class Backlog:
         self._is_armed = False
         quick = self._quick
         clock = self._runtime.clock
-        takes_s = self._rounds.round_s
+        round_s = self._rounds.round_s
         now_s = clock.monotonic_s()
         self._update_persistence(now_s, quick.waited_s(now_s))
         if not quick.count:
             # a process pause must not distort the estimate for the next queue
-            self._began_s = self._begun = self._each_s = 0.0
-            self._usual_s += _SMOOTHING / 10 * (takes_s - self._usual_s)
+            self._measured_since_s = self._measured_starts = self._start_interval_s = 0.0
+            self._usual_round_s += _SMOOTHING / 10 * (round_s - self._usual_round_s)
             return
-        self._usual_s = min(self._usual_s, takes_s)
-        is_late = takes_s > self._usual_s + WAIT_S
-        is_short = is_late or self.is_shedding
-        self._share = max(SHARE_MIN, 0.9 * self._share) if is_short else min(SHARE_MAX, self._share + 1.0)
-        self._measure(now_s)
+        self._usual_round_s = min(self._usual_round_s, round_s)
+        is_late = round_s > self._usual_round_s + WAIT_S
+        if is_late or self.is_shedding:
+            self._share = max(SHARE_MIN, 0.9 * self._share)
+        else:
+            self._share = min(SHARE_MAX, self._share + 1.0)
+        self._measure_start_interval(now_s)
         self._rounds.start_together(self._begin_share)
         if not quick.count:
             self.until_s = clock.monotonic_s() + SHARE_S
@@ -237,13 +216,13 @@ class Backlog:
     def _begin_share(self) -> None:
         quick = self._quick
         clock = self._runtime.clock
-        takes_s = self._rounds.round_s
+        round_s = self._rounds.round_s
         now_s = clock.monotonic_s()
         begun = 0
         end_s = now_s + _SHARE_S_MAX
         while begun < self._share and not self.loads.is_full and (taken := quick.take()) is not None:
             request, deadline_s = taken
-            if now_s + takes_s >= deadline_s:
+            if now_s + round_s >= deadline_s:
                 request.fail(codes.DEADLINE_EXCEEDED)
             else:
                 self._begin(request)
@@ -251,18 +230,18 @@ class Backlog:
             now_s = clock.monotonic_s()
             if now_s > end_s:  # large sets and transactions take long to parse (R221)
                 break
-        self._begun += begun
+        self._measured_starts += begun
         self.is_shedding = False
 
-    def _measure(self, now_s: float) -> None:
+    def _measure_start_interval(self, now_s: float) -> None:
         """Update the estimate of the time between the starts of two queued requests."""
-        self._began_s = self._began_s or now_s
-        elapsed_s = now_s - self._began_s
-        if elapsed_s > WAIT_S and self._begun:
-            self._each_s = elapsed_s / self._begun
+        self._measured_since_s = self._measured_since_s or now_s
+        elapsed_s = now_s - self._measured_since_s
+        if elapsed_s > WAIT_S and self._measured_starts:
+            self._start_interval_s = elapsed_s / self._measured_starts
         if elapsed_s > 2 * PERSISTENT_S:
-            self._began_s += elapsed_s / 2
-            self._begun /= 2
+            self._measured_since_s += elapsed_s / 2
+            self._measured_starts /= 2
 
     def _update_persistence(self, now_s: float, waited_s: float) -> None:
         """Update `_is_persistent`, the flag that says whether the node is under sustained load.
@@ -272,10 +251,10 @@ class Backlog:
         `PERSISTENT_S` seconds.
         """
         if (waited_s > WAIT_S / 5) is self._is_persistent:
-            self._since_s = now_s
-        elif now_s - self._since_s > PERSISTENT_S:
+            self._persistence_confirmed_s = now_s
+        elif now_s - self._persistence_confirmed_s > PERSISTENT_S:
             self._is_persistent = not self._is_persistent
-            self._since_s = now_s
+            self._persistence_confirmed_s = now_s
 
     # -- slow requests
 
@@ -291,42 +270,4 @@ class Backlog:
 
         `work` is a callback that carries out `request` and replies to it. `is_short` says that it usually ends quickly.
         """
-        if self._is_slow_busy:
-            self._slow.add(request, (work, is_short))
-        else:
-            self._run_slow(work, is_short)
-            self._drain_slow()
-
-    def _run_slow(self, work: Work, is_short: bool) -> None:
-        clock = self._runtime.clock
-        timers = self._runtime.timers
-        self._is_slow_busy = True
-        started_s = clock.monotonic_s()
-        may_continue = False
-        try:
-            work()
-            may_continue = is_short
-        finally:
-            now_s = clock.monotonic_s()
-            self._slice_s += now_s - started_s
-            self._slice_requests += 1
-            if may_continue and self._slice_s < self._slice_s_max and self._slice_requests < _SLICE_REQUESTS_MAX:
-                self._is_slow_busy = False
-            elif self._slow.count and not (may_continue and self._slice_s < 2 * _SLICE_S):
-                timers.call_later(self._slice_s, partial(self._next_slow, now_s + self._slice_s))
-            else:
-                timers.call_soon(partial(self._next_slow, now_s))
-
-    def _next_slow(self, due_s: float) -> None:
-        # With a fixed slice, scans would starve on a node whose iterations are long, such as one that purges.
-        delay_s = self._runtime.clock.monotonic_s() - due_s if self._slow.count else 0.0
-        self._slice_s_max = min(_SLICE_S_MAX, max(_SLICE_S, delay_s / 2))
-        self._is_slow_busy = False
-        self._slice_s = 0.0
-        self._slice_requests = 0
-        self._drain_slow()
-
-    def _drain_slow(self) -> None:
-        while not self._is_slow_busy and (taken := self._slow.take()) is not None:
-            request, (work, is_short) = taken
-            self._errors.run(request, partial(self._run_slow, work, is_short))
+        self._slow.submit(request, work, is_short)

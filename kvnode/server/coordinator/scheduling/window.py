@@ -53,13 +53,15 @@ class Place:
 class Window:
     """The running requests of one class, and those that wait for their turn."""
 
-    def __init__(self, rpcs: RpcTable, rounds: Rounds, limits: Limits, what: str, part: float = 1.0) -> None:
-        """Create a window for the requests called `what`, whose target duration is `part` of `round_timeout_s`."""
-        self._part = part
+    def __init__(self, rpcs: RpcTable, rounds: Rounds, limits: Limits, what: str, share: float = 1.0) -> None:
+        """Create a window for the requests called `what`, whose target duration is `share` of `round_timeout_s`."""
+        self._timeout_share = share
         self._rpcs = rpcs
         self._rounds = rounds
         self._limits = limits
-        self._text = f"too many {what} are waiting on this node; retry later, and send fewer or smaller ones at once"
+        self._rejection_text = (
+            f"too many {what} are waiting on this node; retry later, and send fewer or smaller ones at once"
+        )
         self._limit = LIMIT_INITIAL
         self._latency_s = 0.0
         self._weight = 0
@@ -80,7 +82,7 @@ class Window:
             request.has_passed_gates = True
             self._waiting.add(request, (until_s, resume))
         else:
-            request.fail(codes.OVERLOADED, self._text)
+            request.fail(codes.OVERLOADED, self._rejection_text)
 
     def enter(self, write: AnyWrite, weight: int) -> Place:
         """Return a place for `write`. If the caller does not `leave` it, it is freed as a stalled one."""
@@ -93,10 +95,10 @@ class Window:
         trips = _TARGET_TRIPS + weight // _WEIGHT_PER_TRIP
         half_s = _half_timeout_s(write)
         work_s = min(self._limits.round_timeout_s, half_s)
-        distant_s = self._part * work_s + trips * self._rpcs.peers.health_table.farthest_s
+        distant_s = self._timeout_share * work_s + trips * self._rpcs.peers.health_table.farthest_s
         # The distance follows slower links only after minutes. The latency may be due to load, so it counts
         # only where it alone explains a longer duration, and only up to the timeout.
-        return max(distant_s, self._part * min(trips * self._latency_s, 2 * half_s))
+        return max(distant_s, self._timeout_share * min(trips * self._latency_s, 2 * half_s))
 
     def _follow_latency(self) -> None:
         """Accept a higher latency only while few requests run, or their own queues would keep raising the target."""
@@ -143,7 +145,7 @@ class Window:
             elif now_s - place.progressed_s > STALLED_S:
                 self._free(place)
         if self._waiting.count:
-            self._waiting.reject(lambda waiting: waiting[0] <= now_s, self._text)
+            self._waiting.reject(lambda waiting: waiting[0] <= now_s, self._rejection_text)
 
 
 class Windows:

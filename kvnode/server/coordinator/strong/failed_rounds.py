@@ -27,7 +27,8 @@ from kvnode.core.paxos.proposer import Round
 from kvnode.server.cluster.rpc import MOVED_S, RpcTable
 from kvnode.server.cluster.view import RING_PREFIX
 from kvnode.server.coordinator.contention import Contention
-from kvnode.server.coordinator.request import NOT_A_REPLICA, no_quorum_result
+from kvnode.server.coordinator.replies import no_quorum_result
+from kvnode.server.coordinator.request import NOT_A_REPLICA
 from kvnode.server.coordinator.strong import timeouts
 from kvnode.server.coordinator.strong.key_queue import (
     KeyQueue,

@@ -81,13 +81,13 @@ class Reading:
         self.operations = operations
         self.needed = max(placement.voters.read_quorum, operations[0].min_replies)
         self.started_s = self.hedged_s = 0.0
-        self.local = b""
+        self.local_digest = b""
         """The digest of the local replica."""
         self.queried = 0
         """Bitmask of the remote replicas that were queried and have not failed."""
         self.unsent = 0
         """Bitmask of the replicas to which a request could not be sent, and which this read does not try again."""
-        self.first = 0
+        self.queried_first = 0
         """Bitmask of the replicas that were queried before the read was hedged."""
         self.proof: FastRead | None = None
         self.is_second = False
@@ -134,12 +134,12 @@ class StrongReads:
         self._hedges_caused: dict[int, int] = {}
         """Maps a node's index to the number of reads that were hedged because of that node since it last replied."""
         self._is_armed = False
-        self._turn = 0
+        self._rotation = 0
         """A counter that rotates the order in which replicas are queried.
 
         It advances once per outgoing batch, so that the reads of one batch query the same replicas and share messages.
         """
-        self._turn_at = -1
+        self._rotated_at_flush = -1
         self._order: tuple[int, ...] = ()
         """The cached order in which the current batch of reads queries the replicas.
 
@@ -155,7 +155,7 @@ class StrongReads:
         """
         now_s = self._event_clock.now_s()
         rpc = reading.rpc
-        reading.local = self._registers.digest(self._registers.get(reading.key))
+        reading.local_digest = self._registers.digest(self._registers.get(reading.key))
         if reading.is_second:
             reading.hedged_s = now_s
             self._hedged[rpc] = reading
@@ -174,7 +174,7 @@ class StrongReads:
     def begin_again(self, reading: Reading) -> Found:
         """Start a read's second try, which queries all replicas, after the first try was inconclusive."""
         reading.queried = 0
-        reading.first = 0
+        reading.queried_first = 0
         reading.proof = None
         reading.missing = NO_BALLOT
         reading.is_second = reading.is_hedged = True
@@ -201,9 +201,9 @@ class StrongReads:
         if reply is _STALLED or is_from_other_ring(reply):
             mark("quorum-read-stalls")
             return ROUND  # a round needs no particular replica, and is retried until the nodes have the same ring
-        if reply is UNSENT:  # the link is up but full, so `_without` would choose this replica again, forever
+        if reply is UNSENT:  # the link is up but full, so `_replace_replica` would choose this replica again, forever
             reading.unsent |= 1 << index
-        return codes.DEADLINE_EXCEEDED if reply is EXPIRED else self._without(reading, index)
+        return codes.DEADLINE_EXCEEDED if reply is EXPIRED else self._replace_replica(reading, index)
 
     def _query(self, reading: Reading, count: int) -> int:
         """Request digests from up to `count` more replicas, fastest first. Return the number of requests sent."""
@@ -218,13 +218,13 @@ class StrongReads:
 
     def fastest_first(self, placement: Placement) -> tuple[int, ...]:
         """Return the other replicas in the order in which the current batch of reads asks them."""
-        if self._turn_at != self._batcher.flushes:
-            self._turn_at = self._batcher.flushes
+        if self._rotated_at_flush != self._batcher.flushes:
+            self._rotated_at_flush = self._batcher.flushes
             self._ordered_members = 0
-            self._turn += 1
+            self._rotation += 1
         if self._ordered_members != placement.members:
             self._ordered_members = placement.members
-            self._order = self._health_table.order(placement.others, self._turn)
+            self._order = self._health_table.order(placement.others, self._rotation)
         return self._order
 
     def _send(self, reading: Reading, index: int, kind: RequestKind) -> bool:
@@ -241,10 +241,10 @@ class StrongReads:
 
         As a fast path, the read ends at once if the quorum size is two and `digest` matches the local digest.
         """
-        was_first = not reading.is_hedged or reading.first >> index & 1 == 1
+        was_first = not reading.is_hedged or reading.queried_first >> index & 1 == 1
         self.note_reply(index, reading.started_s if was_first else reading.hedged_s)
         if reading.proof is None:
-            if reading.needed == 2 and digest and digests_agree(reading.local, digest):
+            if reading.needed == 2 and digest and digests_agree(reading.local_digest, digest):
                 ballot = digest_greatest(digest)
                 if not digest_is_committed(digest):  # one of the two replicas has only accepted it
                     self.commits.remind(reading.key, ballot, reading.placement)
@@ -255,13 +255,13 @@ class StrongReads:
             verdict = reading.proof.on_digest(index, digest)
         except ValueError as error:
             self._batcher.protocol_error = m.MessageError(str(error))
-            return self._without(reading, index)
+            return self._replace_replica(reading, index)
         return self._evaluate(reading, verdict)
 
     def _begin_proof(self, reading: Reading) -> Evidence:
         quorums = reading.placement.quorums
         reading.proof = FastRead(quorums, needed=reading.needed, is_second=reading.is_second)
-        return reading.proof.on_digest(self._local, reading.local)
+        return reading.proof.on_digest(self._local, reading.local_digest)
 
     def _evaluate(self, reading: Reading, verdict: Evidence) -> Found:
         proof = reading.proof
@@ -282,7 +282,7 @@ class StrongReads:
             return self._on_no_candidates(reading)
         return WAIT
 
-    def _without(self, reading: Reading, index: int) -> Found:
+    def _replace_replica(self, reading: Reading, index: int) -> Found:
         """Query another replica in place of node `index`, because that node is unreachable or rejected the request."""
         mark("quorum-read-loses-replica")
         reading.queried &= ~(1 << index)
@@ -431,7 +431,7 @@ class StrongReads:
         others = reading.placement.others
         reading.is_hedged = True
         reading.hedged_s = now_s
-        reading.first = reading.queried
+        reading.queried_first = reading.queried
         del self._open[reading.rpc]
         self._hedged[reading.rpc] = reading
         self.note_late(reading.placement, reading.queried, now_s)

@@ -53,6 +53,9 @@ KEYS_MAX: Final = 4096
 _WAIT_FRACTION: Final = 0.9
 """Maximum fraction of a request's remaining timeout spent waiting for its key to be recovered."""
 
+_ONE_QUERY: Final = 0.0
+"""In place of a deadline: wait for one query of the replicas, without retries."""
+
 Callback = Callable[[bool], None]
 
 
@@ -73,7 +76,7 @@ class Recovery:
         self._waiting: dict[bytes, list[tuple[float, Callback]]] = {}
         """For each key being recovered, the callbacks that wait for it, each with its monotonic deadline.
 
-        A deadline of 0 means that the callback waits for one query of the replicas, without retries.
+        A callback of `check_status` has the deadline `_ONE_QUERY`.
         """
         self._next: list[bytes] = []
         """Keys for the next query, which is sent at the end of this event-loop iteration."""
@@ -134,7 +137,7 @@ class Recovery:
 
         `callback` receives True if their replies revealed the key's chosen value.
         """
-        self._enqueue(key, 0.0, callback)
+        self._enqueue(key, _ONE_QUERY, callback)
 
     def when_caught_up(self, deadline_s: float, callback: Callable[[], None]) -> None:
         """Call `callback` once the other nodes have delivered their hints to this restarted node.
@@ -170,11 +173,11 @@ class Recovery:
 
     def _send_queries(self) -> None:
         keys, self._next = self._next, []
-        alike: dict[Voters, tuple[Placement, list[bytes]]] = {}
+        by_voters: dict[Voters, tuple[Placement, list[bytes]]] = {}
         for key in keys:
             placement = self._peers.view.of_key(key)
-            alike.setdefault(placement.voters, (placement, []))[1].append(key)
-        for placement, group in alike.values():
+            by_voters.setdefault(placement.voters, (placement, []))[1].append(key)
+        for placement, group in by_voters.values():
             for start in range(0, len(group), m.BATCH_ITEMS_MAX):
                 rpc = self._rpcs.begin()
                 rpc.run(self._query(rpc, placement, group[start : start + m.BATCH_ITEMS_MAX]))
@@ -349,7 +352,7 @@ class Recovery:
             else:
                 callback()
         for waiters in list(self._waiting.values()):
-            late = [(until_s, on_end) for until_s, on_end in waiters if 0.0 < until_s < now_s]
+            late = [(until_s, on_end) for until_s, on_end in waiters if _ONE_QUERY < until_s < now_s]
             for until_s, on_end in late:
                 mark("recovery-outlasts-request")
                 waiters.remove((until_s, on_end))

@@ -40,7 +40,7 @@ class RowWindow:
         self._held: dict[bytes, tuple[int, float]] = {}
         """The size of each running key's row, and the monotonic time at which it entered."""
         self._waiting: dict[bytes, Callable[[], None]] = {}
-        self._next = b""
+        self._resumed_key = b""
         """The key that is being resumed, and so may pass the waiting ones."""
         self._is_armed = False
 
@@ -54,7 +54,7 @@ class RowWindow:
         self.leave(key)
         if queue.is_idle:
             return True
-        is_resumed = key == self._next
+        is_resumed = key == self._resumed_key
         if is_resumed:
             self._commits.flush()  # while the replicas still have the previous keys' rows in memory
         # Loading another large row now would block the event loop. A resumed key has already waited for its turn.
@@ -81,7 +81,7 @@ class RowWindow:
     def enter(self, key: bytes, size_bytes: int) -> bool:
         """Give a place to `key`. Return False if it must wait."""
         assert key not in self._held, "the bytes of its first place would never be freed"
-        if self._free_bytes <= 0 or (self._waiting and key != self._next):
+        if self._free_bytes <= 0 or (self._waiting and key != self._resumed_key):
             return False
         self._free_bytes -= size_bytes
         self._held[key] = size_bytes, self._rpcs.event_clock.now_s()
@@ -106,8 +106,8 @@ class RowWindow:
         self._rpcs.batcher.hold()  # the rounds share their messages (R97)
         try:
             while self._waiting and self._free_bytes > 0 and not self._is_armed:
-                self._next = next(iter(self._waiting))
-                self._waiting.pop(self._next)()
+                self._resumed_key = next(iter(self._waiting))
+                self._waiting.pop(self._resumed_key)()
         finally:
-            self._next = b""
+            self._resumed_key = b""
             self._rpcs.batcher.release()

@@ -8,13 +8,11 @@ Deadlocks are prevented by wound-wait: an older transaction does not wait for a 
 one's current try. Waits only go from younger to older, so there are no cycles and the oldest transaction always
 completes. The intents of a failed coordinator block keys only until the failure is noticed.
 
-This module also sends and handles the messages of two-phase commit. `core.txn.participant` implements their effect on a
-key, and `strong.key_queue` holds the blocked operations.
+`participants` carries the query, and `strong.key_queue` holds the blocked operations.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -22,20 +20,14 @@ from kvclient.wire import codes
 from kvnode.config import Limits
 from kvnode.core.marks import mark
 from kvnode.core.model.dedup import latest_intent
-from kvnode.core.model.intents import Intent, TxnId
-from kvnode.core.model.operation import APPLIED, FENCED, NOT_APPLIED, Edit, Operation, Result, TxnStep
-from kvnode.core.txn.participant import CheckTxnStatus, Prewrite, ResolveIntent, restarts
+from kvnode.core.model.intents import Intent
+from kvnode.core.model.operation import APPLIED, FENCED, Result
+from kvnode.core.txn.participant import ResolveIntent, restarts
 from kvnode.server import messages as m
-from kvnode.server.cluster.peers import Link
-from kvnode.server.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, NoReply, Rpc, RpcTable, Steps, Waiting, sleep
-from kvnode.server.cluster.timings import INTENT_DOUBLINGS_MAX, INTENT_GRACE_S, TXN_CHECK_S, TXN_DEGRADED_S, TXN_STEP_S
-from kvnode.server.cluster.view import BadName, Placement
-from kvnode.server.cluster.write_fence import OpenWrites
-from kvnode.server.coordinator.request import make_reply, no_quorum_result, parse_reply
-from kvnode.server.coordinator.ring_change import may_coordinate
-from kvnode.server.coordinator.strong.key_queue import NO_DEADLINE_MS
+from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps
+from kvnode.server.cluster.timings import INTENT_DOUBLINGS_MAX, INTENT_GRACE_S, TXN_STEP_S
 from kvnode.server.coordinator.strong.rounds import Strong
-from kvnode.server.coordinator.validation import BadField, Edits
+from kvnode.server.coordinator.txn.participants import MakeRequest, Participants, cleanup_operation
 from kvnode.server.messages import Message
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
@@ -45,53 +37,10 @@ _POLL_S: Final = 0.005
 
 The node waits and polls at first, because the transaction's coordinator usually removes the lock.
 """
-_AT_ONCE_MAX: Final = 256
-"""Maximum number of concurrent participant requests of one transaction."""
-
-MakeRequest = Callable[[int, int, bytes], m.TxnRequest]
-"""Builds a participant request from its request number, its epoch and the row key."""
-ParticipantCall = tuple[bytes, Callable[[Result], None], MakeRequest]
-"""A request for one key of a transaction, as a tuple of the row key, a result callback and a message factory."""
-
-
-class ParticipantCalls:
-    """A set of requests to the keys of one transaction, of which a limited number run concurrently."""
-
-    def __init__(self, left: list[ParticipantCall], deadline_s: float | None = None, is_near: bool = False) -> None:
-        self.left = left
-        self._deadline_s = deadline_s
-        self.is_near = is_near
-        self.rpcs: list[Rpc] = []
-        self.local: dict[int, ParticipantCall] = {}
-        """The unfinished calls that this node runs itself without a message, by position."""
-        self.timer: Rpc | None = None
-        """The RPC whose deadline limits the wait for the `local` calls."""
-
-    def until_s(self, now_s: float) -> float:
-        """Return the monotonic deadline of a call that starts now."""
-        return now_s + TXN_STEP_S if self._deadline_s is None else self._deadline_s
-
-    def on_local_result(self, at: int, result: Result) -> None:
-        """Pass on the result of a local call, in the form in which a message would have delivered it."""
-        call = self.local.get(at)
-        if call is not None:
-            del self.local[at]
-            if not self.local and self.timer is not None:
-                self.timer.end()
-            call[1](result if result.kind is APPLIED else parse_reply(make_reply(0, result)))
-
-    def end(self) -> None:
-        """Cancel the requests that are unsent or in flight. Their callbacks are not called."""
-        self.left.clear()
-        self.local.clear()
-        if self.timer is not None:
-            self.timer.end()
-        for rpc in self.rpcs:
-            rpc.end()
 
 
 class IntentResolver:
-    """Resolves the transaction intents that block keys on this node, and exchanges two-phase-commit messages."""
+    """Resolves the transaction intents that block keys on this node."""
 
     def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong, runtime: Runtime, limits: Limits) -> None:
         self._rpcs = rpcs
@@ -100,14 +49,14 @@ class IntentResolver:
         self._strong = strong
         self._clock = runtime.clock
         self._timers = runtime.timers
-        self._edits = Edits(limits)
-        self.coordinating: dict[TxnId, int] = {}
-        """Maps each transaction that this node is coordinating to the number of its current try at committing."""
+        self.participants = Participants(rpcs, strong, runtime, limits)
         self._polling: dict[bytes, float] = {}
         """Blocked keys that are being polled, each with the monotonic time at which polling began."""
         self._resolving: set[bytes] = set()
 
-    # -- blocked keys
+    def handlers(self) -> dict[type[Message], Any]:
+        """Return the handlers for the transaction messages of other nodes, by message type."""
+        return self.participants.handlers()
 
     @property
     def blocked_keys(self) -> int:
@@ -142,9 +91,7 @@ class IntentResolver:
         if intent is None:
             del self._polling[key]
             self._strong.on_ended(key)
-        elif self._clock.monotonic_s() - since_s < INTENT_GRACE_S * 2 ** min(
-            restarts(intent.run), INTENT_DOUBLINGS_MAX
-        ):
+        elif self._clock.monotonic_s() - since_s < _grace_s(intent):
             self._timers.call_later(_POLL_S, partial(self._poll, key))
         else:
             mark("intent-outlasts-grace")
@@ -159,12 +106,14 @@ class IntentResolver:
     def _resolve(self, rpc: Rpc, key: bytes, intent: Intent, *, is_older: bool) -> Steps:
         """Ask a transaction's primary key for the outcome and, if it is known, commit or discard `intent` on `key`."""
         until_s = self._clock.monotonic_s() + TXN_STEP_S
-        status = yield from self._call(rpc, intent.txn_primary, until_s, _status_request(intent, is_older))
+        status = yield from self.participants.call_replica(
+            rpc, intent.txn_primary, until_s, _status_request(intent, is_older)
+        )
         code = ""
         if status.kind in (APPLIED, FENCED):
             part = ResolveIntent(status.kind is APPLIED, status.run, intent.txn_primary)
             results: Inbox[Result] = Inbox(rpc)
-            operation = Operation((), *intent.name, 1, 0, 0, NO_DEADLINE_MS, results.put, part)
+            operation = cleanup_operation(intent.name, part, results.put)
             rpc.renew(self._clock.monotonic_s() + TXN_STEP_S)
             self._strong.execute(key, self._peers.view.of_key(key), operation)
             yield from results.get_before_deadline()
@@ -174,214 +123,14 @@ class IntentResolver:
         self._resolving.discard(key)
         self._strong.on_ended(key, code)
 
-    # -- outgoing participant requests
 
-    def send_all(self, calls: list[ParticipantCall], deadline_s: float | None, is_near: bool) -> ParticipantCalls:
-        """Send each call to a replica of its key. Without a monotonic deadline for all, each gets `TXN_STEP_S`.
-
-        With `is_near`, replicas in this node's zone are preferred (R126). Return a handle to cancel the calls.
-        """
-        group = ParticipantCalls(calls, deadline_s, is_near)
-        self._strong.start_together(partial(self._start_calls, group))
-        return group
-
-    def _start_calls(self, group: ParticipantCalls) -> None:
-        now_s = self._rpcs.event_clock.now_s()
-        until_s = group.until_s(now_s)
-        # R127's advice for clients with a zone needs the link of a message
-        if len(group.left) <= _AT_ONCE_MAX and now_s < until_s and not self._strong.contention.clients:
-            group.left = [call for at, call in enumerate(group.left) if not self._run_locally(group, at, call)]
-        if group.local:
-            timer = group.timer = self._rpcs.begin()
-            timer.run(self._watch_local_calls(timer, group, until_s))
-        self._send_left(group)
-
-    def _run_locally(self, group: ParticipantCalls, at: int, call: ParticipantCall) -> bool:
-        """Submit a call that `_call` would send to this node, which saves an RPC. Return False for any other call."""
-        key, _, make_request = call
-        view = self._peers.view
-        try:
-            placement = view.of_key(key)
-        except BadName:
-            return False
-        may_run = key.startswith(placement.prefix) and may_coordinate(view, placement)
-        if not may_run or placement.voters.joining or not placement.voters.can_complete_round(self._peers.up):
-            return False
-        if self._peers.health_table.order(placement.owners)[0] != view.local:
-            return False
-        group.local[at] = call
-        self._submit(make_request(0, placement.epoch, key), placement, partial(group.on_local_result, at))
-        return True
-
-    def _watch_local_calls(self, timer: Rpc, group: ParticipantCalls, until_s: float) -> Steps:
-        """Hand the unfinished local calls to `_call` at the deadline, or once this node is unhealthy."""
-        while (now_s := self._rpcs.event_clock.now_s()) < until_s:
-            timer.renew(min(until_s, now_s + TXN_DEGRADED_S))
-            yield NEXT_REPLY  # the timer
-            if self._peers.health_table.avoided & self._peers.view.local_bit:
-                break
-        group.left.extend(group.local.values())
-        group.local.clear()
-        self._send_left(group)
-
-    def _send_left(self, group: ParticipantCalls) -> None:
-        while group.left and len(group.rpcs) < _AT_ONCE_MAX:
-            rpc = self._rpcs.begin()
-            group.rpcs.append(rpc)
-            rpc.run(self._run_calls(rpc, group))
-
-    def _run_calls(self, rpc: Rpc, calls: ParticipantCalls) -> Steps:
-        while calls.left:
-            key, callback, make_request = calls.left.pop()
-            until_s = calls.until_s(self._rpcs.event_clock.now_s())
-            callback((yield from self._call(rpc, key, until_s, make_request, calls.is_near)))
-
-    def _call(
-        self, rpc: Rpc, key: bytes, until_s: float, make_request: MakeRequest, is_near: bool = False
-    ) -> Waiting[Result]:
-        """Send an idempotent transaction request to a replica of `key`, retrying until `until_s`.
-
-        Without a quorum or a timely reply, the result is NOT_APPLIED with an error code.
-        """
-        # the key comes from an intent or commit record that another node wrote
-        if not self._peers.view.is_row_key(key):
-            return Result(NOT_APPLIED, code=codes.QUORUM_UNREACHABLE)
-        refusals = 0
-        while (now_s := self._clock.monotonic_s()) < until_s:
-            placement = rpc.place(key)
-            if not placement.voters.can_complete_round(self._peers.up):
-                needed = max(placement.quorums.q1, placement.quorums.q2)
-                return no_quorum_result(self._peers, placement, needed)
-            owners = tuple(index for index in placement.owners if placement.voters.members >> index & 1)
-            if is_near:
-                owners = self._strong.contention.own_zone_first(key, owners)
-            chosen = self._peers.health_table.order(owners)[refusals % len(owners)]
-            rpc.send((chosen,), min(until_s, now_s + TXN_CHECK_S), make_request, key)
-            self._strong.start_ready()  # a request to this node arrives outside any frame
-            _, reply = yield NEXT_REPLY
-            if reply is EXPIRED:
-                request = make_request(rpc.number, rpc.epoch, key)
-                reply = yield from self._await_late_reply(rpc, chosen, owners, until_s, request)
-            if isinstance(reply, m.ForwardReply):
-                return parse_reply(reply.answer)
-            if reply is not EXPIRED:
-                mark("participant-call-retried")
-                refusals += not rpc.ring_changed(reply)
-                yield from sleep(MOVED_S)
-        return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED)
-
-    def _await_late_reply(
-        self, rpc: Rpc, index: int, owners: tuple[int, ...], until_s: float, request: m.TxnRequest
-    ) -> Waiting[Message | NoReply]:
-        """Keep waiting for node `index`. While every awaited replica is unhealthy, also ask a better one (R210)."""
-        health = self._peers.health_table
-        asked = 1 << index
-        awaited = 1 << index
-        reply: Message | NoReply = EXPIRED
-        sent_s = self._clock.monotonic_s() - TXN_CHECK_S
-        while True:
-            now_s = self._clock.monotonic_s()
-            if reply is EXPIRED and now_s < until_s:
-                rpc.keep_waiting(index, min(until_s, now_s + TXN_CHECK_S))
-                best = health.order(owners)[0]
-                unhealthy = health.suspected if now_s < sent_s + TXN_DEGRADED_S else health.avoided
-                if not (awaited & ~unhealthy or asked >> best & 1):
-                    asked = asked | 1 << best
-                    awaited = awaited | 1 << best
-                    rpc.send_also(best, rpc.until_s, request)
-                    self._strong.start_ready()
-            else:
-                awaited &= ~(1 << index)
-                if not awaited or (isinstance(reply, m.ForwardReply) and not isinstance(reply.answer, m.Failed)):
-                    return reply
-            index, reply = yield NEXT_REPLY
-
-    # -- incoming participant requests
-
-    def handlers(self) -> dict[type[Message], Any]:
-        """Return the handlers for the transaction messages of other nodes, by message type."""
-        return {
-            m.Prewrite: self._take,
-            m.PrewriteWithW: self._take,
-            m.CheckTxnStatus: self._on_check_status,
-            m.ResolveIntent: self._take,
-        }
-
-    def _on_check_status(self, link: Link, check: m.CheckTxnStatus) -> None:
-        is_late = self._clock.wall_ms() > check.deadline_ms
-        if self.coordinating.get((check.series, check.sequence), 0) >= check.run and not (check.is_older or is_late):
-            mark("status-check-finds-coordinator")
-            _send_result(link, check.number, Result(NOT_APPLIED, code=codes.TXN_IN_PROGRESS))
-        else:
-            self._take(link, check)
-
-    def _take(self, link: Link, message: m.TxnRequest) -> None:
-        """Validate a transaction message, and queue its step on the local key."""
-        view = self._peers.view
-        key = message.key
-        number = message.number
-        if not view.is_row_key(key):
-            raise m.MessageError("invalid row key in a transaction message")
-        placement = view.of_key(key)
-        if message.epoch != view.epoch or not may_coordinate(view, placement):
-            mark("transaction-step-from-other-epoch")
-            text = f"wrong epoch or not a replica of the key; the epoch here is {view.epoch}"
-            link.send(m.Refused(number, codes.STALE_EPOCH, text))  # `_call` then places the step again
-            return
-        callback: Callable[[Result], None] = partial(_send_result, link, number)
-        if self._strong.contention.clients:
-            callback = self._strong.contention.advising(link, key, callback)
-        self._submit(message, placement, callback)
-
-    def _submit(self, message: m.TxnRequest, placement: Placement, callback: Callable[[Result], None]) -> None:
-        key = message.key
-        fence = self._peers.view.fence
-        steps: tuple[Edit, ...] = ()
-        first_incomplete = 0
-        deadline_ms = NO_DEADLINE_MS
-        packed = b""
-        part: TxnStep
-        if isinstance(message, m.Prewrite):
-            part = Prewrite(message.run, message.since_ms, message.digest, message.txn_primary)
-            first_incomplete = message.first_incomplete
-            deadline_ms = message.deadline_ms
-            packed = message.steps
-        elif isinstance(message, m.ResolveIntent):
-            part = ResolveIntent(bool(message.is_applied), message.run)
-        else:
-            part = CheckTxnStatus(message.run, message.deadline_ms)
-        if packed:
-            name = key[len(placement.prefix) :]
-            if fence.blocks(name):
-                mark("prewrite-finds-store-fenced")
-                callback(Result(NOT_APPLIED, code=codes.QUORUM_UNREACHABLE))
-                return
-            try:
-                steps = self._edits.parse_packed(placement, name, packed, message.issued_at_ms)
-            except BadField:  # this node's limits differ from the coordinator's
-                callback(Result(NOT_APPLIED, code=codes.LIMITS_DIFFER))
-                return
-            callback = partial(_end_prewrite, fence.admit(name), callback)
-        operation = Operation(
-            steps, message.series, message.sequence, 1, first_incomplete, message.issued_at_ms, deadline_ms,
-            callback, part,
-        )  # fmt: skip
-        if isinstance(message, m.PrewriteWithW):
-            operation.min_replies = placement.voters.min_replies(message.w)
-        self._strong.submit(key, placement, operation)
+def _grace_s(intent: Intent) -> float:
+    """Return how long to wait for the transaction's own coordinator. The wait doubles with each of its restarts."""
+    doublings = min(restarts(intent.run), INTENT_DOUBLINGS_MAX)
+    return INTENT_GRACE_S * (1 << doublings)
 
 
 def _status_request(intent: Intent, is_older: bool) -> MakeRequest:
     return lambda number, epoch, key: m.CheckTxnStatus(
         number, epoch, key, *intent.name, intent.run, intent.issued_ms, intent.deadline_ms, int(is_older)
     )
-
-
-def _end_prewrite(open_writes: OpenWrites, reply: Callable[[Result], None], result: Result) -> None:
-    open_writes.count -= 1
-    reply(result)
-
-
-def _send_result(link: Link, number: int, result: Result) -> None:
-    if not link.send(m.ForwardReply(number, make_reply(number, result))):
-        link.send_short(m.Refused(number, codes.NOT_CONNECTED, "the link is full"))  # makes the sender retry

@@ -9,8 +9,8 @@ One key is the transaction's *primary*, and the others are its *secondaries*:
                            ResolveIntent      to a replica of each secondary
                            DropCommitRecords  locally, with the key's next round or after a delay
 
-This module sends the messages and handles timing. The state machine is in `core.txn.coordinator`, the effect on each
-key in `core.txn.participant`, and conflict handling in `intent_resolver`.
+This module takes those steps and handles timing. The state machine is in `core.txn.coordinator`, the messages are in
+`participants`, their effect on each key in `core.txn.participant`, and conflict handling in `intent_resolver`.
 """
 
 from __future__ import annotations
@@ -50,17 +50,18 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.timings import TXN_LAST_QUERY_MS
 from kvnode.server.cluster.view import Placement
-from kvnode.server.coordinator.request import Request, Resume, make_reply
+from kvnode.server.coordinator.replies import make_reply
+from kvnode.server.coordinator.request import Request, Resume
 from kvnode.server.coordinator.ring_change import may_continue
 from kvnode.server.coordinator.scheduling.window import WEIGHT_BYTES, Place, Window, Windows
-from kvnode.server.coordinator.strong.key_queue import NO_DEADLINE_MS
 from kvnode.server.coordinator.strong.rounds import Strong
-from kvnode.server.coordinator.txn.intent_resolver import IntentResolver, ParticipantCall, ParticipantCalls
+from kvnode.server.coordinator.txn.intent_resolver import IntentResolver
+from kvnode.server.coordinator.txn.participants import ParticipantCall, ParticipantCalls, cleanup_operation
 from kvnode.server.coordinator.validation import STEPS_MAX, BadField, Edits, parse_transaction
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
-_SETTING: Final = (m.PUT, m.DELETE)
+_REPLACING_ACTIONS: Final = (m.PUT, m.DELETE)
 _PAUSE_S: Final = 0.004
 """Upper bound of the random pause before a transaction restarts.
 
@@ -137,6 +138,7 @@ class Transactions:
         self._registers = registers
         self._strong = strong
         self.intent_resolver = intent_resolver
+        self._participants = intent_resolver.participants
         self._clock = runtime.clock
         self._timers = runtime.timers
         self._rng = runtime.rng
@@ -169,11 +171,11 @@ class Transactions:
         request.open_writes = self._peers.view.fence.admit(mutate.name)
         left_s = (mutate.deadline_ms - self._clock.wall_ms()) / 1000
         work = _Work(mutate, self._clock.monotonic_s() + left_s, request.link in self._strong.contention.clients)
-        self._read(work, since_ms, parts)
+        self._parse(work, since_ms, parts)
         rpc = self._rpcs.begin(request)
         rpc.run(_in_window(window, weight, work, self._coordinate(rpc, request, placement, work)))
 
-    def _read(self, work: _Work, since_ms: int, parts: list[tuple[bytes, int, bytes]]) -> None:
+    def _parse(self, work: _Work, since_ms: int, parts: list[tuple[bytes, int, bytes]]) -> None:
         """Validate the keys and steps of the request, and fill in `work`."""
         mutate = work.mutate
         view = self._peers.view
@@ -184,7 +186,10 @@ class Transactions:
                 view.check_name(name)
             view.fence.check(name)
             steps = self._edits.parse_packed(place, name, packed, mutate.issued_at_ms)
-            if any(step.amount is not None or (step.crdt_op and step.crdt_op.action not in _SETTING) for step in steps):
+            if any(
+                step.amount is not None or (step.crdt_op and step.crdt_op.action not in _REPLACING_ACTIONS)
+                for step in steps
+            ):
                 raise BadField("add is supported only in single-key transactions")
             work.steps = work.steps or steps
             work.keys.append(place.prefix + name)
@@ -218,8 +223,8 @@ class Transactions:
         try:
             step = yield from self._run(rpc, work, txn)
         finally:
-            if self.intent_resolver.coordinating.get(work.name) == txn.run:
-                del self.intent_resolver.coordinating[work.name]
+            if self._participants.coordinating.get(work.name) == txn.run:
+                del self._participants.coordinating[work.name]
         self._strong.contention.advise(request.link, work.keys[0])
         if sum([len(each) for each in txn.versions if len(each) > VERSION_BYTES]) > 2 * self._bytes_max:
             txn.versions = [body_version(each) for each in txn.versions]  # the values would not fit into the reply
@@ -244,9 +249,9 @@ class Transactions:
             if step is not Next.WAIT:
                 calls.end()
             if step is Next.PREWRITE:
-                self.intent_resolver.coordinating[work.name] = txn.run
+                self._participants.coordinating[work.name] = txn.run
                 prewrites = _prewrite_calls(events, work, txn)
-                calls = self.intent_resolver.send_all(prewrites, work.deadline_s, work.is_near)
+                calls = self._participants.send_all(prewrites, work.deadline_s, work.is_near)
             elif step is Next.COMMIT_PRIMARY:
                 decide = CommitPrimary(txn.run, work.since_ms, work.keys[1:])
                 self._submit(events, work, decide, txn.on_commit_result)
@@ -312,7 +317,7 @@ class Transactions:
 
     def is_finishing(self, key: bytes, name: TxnId) -> bool:
         """Return whether this node is working on a transaction, or about to clean up its primary `key`."""
-        return name in self._resolving or name in self.intent_resolver.coordinating or key in self._strong.piggybacked
+        return name in self._resolving or name in self._participants.coordinating or key in self._strong.piggybacked
 
     def resolve_secondaries(self, key: bytes, commit_record: CommitRecord) -> None:
         """Finish a committed transaction by committing its tentative writes (intents) on its other keys.
@@ -337,7 +342,7 @@ class Transactions:
         """
         results: Inbox[tuple[int, Result]] = Inbox(rpc)
         calls = _resolve_calls(keys, name, refused_up_to, lambda at, result: results.put((at, result)))
-        self.intent_resolver.send_all(calls, None, work is not None and work.is_near)
+        self._participants.send_all(calls, None, work is not None and work.is_near)
         is_done = True
         for _ in keys:
             at, result = yield from results.get()
@@ -360,7 +365,7 @@ class Transactions:
         if is_done:
             cleanup = self._strong.piggybacked.get(key)
             if cleanup is None:
-                cleanup = Operation((), *name, 1, 0, 0, NO_DEADLINE_MS, lambda result: None, DropCommitRecords([]))
+                cleanup = cleanup_operation(name, DropCommitRecords([]), lambda result: None)
                 self._schedule_cleanup(key, cleanup)
             assert isinstance(cleanup.part, DropCommitRecords)
             cleanup.part.names.append(name)

@@ -32,4 +32,4 @@ def full_store_refuses_locks(patch: Patcher) -> None:
 
 
 def remote_keys_of_a_transaction_count_as_new(patch: Patcher) -> None:
-    patch.setattr(Budgets, "_remote_steps", lambda *arguments: [])
+    patch.setattr(Budgets, "_remote_keys", lambda *arguments: [])

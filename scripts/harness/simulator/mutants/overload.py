@@ -15,7 +15,7 @@ from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.rpc import EXPIRED, NoReply, Waiting
 from kvnode.server.coordinator.admission import Admission
 from kvnode.server.coordinator.scheduling.window import Window, Windows
-from kvnode.server.coordinator.txn.intent_resolver import IntentResolver
+from kvnode.server.coordinator.txn.participants import Participants
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
 from kvnode.server.repair.txn_recovery import TxnRecovery
 from scripts.harness.simulator.patching import Patcher
@@ -56,7 +56,7 @@ def late_step_is_sent_again(patch: Patcher) -> None:
         yield from ()
         return EXPIRED
 
-    patch.setattr(IntentResolver, "_await_late_reply", give_up)
+    patch.setattr(Participants, "_await_late_reply", give_up)
 
 
 def timeouts_ignore_round_trips(patch: Patcher) -> None:

@@ -69,13 +69,13 @@ def test_a_key_is_evicted_later_if_it_is_busy_or_its_round_fails() -> None:
     evictor, key = world.hosts[a].node.store_budgets._evictors[b"default"], world.row_key("k")
     evictor.on_other_write()
     world.get("k", a)
-    assert not evictor._begin(key)
+    assert not evictor._try_evict(key)
     with isolated(world, a):
         world.run()
-        assert evictor._begin(key)
+        assert evictor._try_evict(key)
         world.run()
     assert read_local(world, a) == b"v"
     assert evictor.recency.pop() == key
-    assert evictor._begin(key)
+    assert evictor._try_evict(key)
     world.run()
     assert read_local(world, a) is None

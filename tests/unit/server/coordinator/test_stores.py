@@ -7,7 +7,7 @@ from support.fixed_schedules import settle
 from support.world import World
 
 from kvnode.server import messages as m
-from kvnode.server.coordinator import scan
+from kvnode.server.coordinator import store_names
 
 NAMES = ["a", "a\x01", "ab", "default", "statestore", "é"]
 
@@ -69,7 +69,7 @@ def test_a_store_with_only_deleted_or_expired_keys_is_not_listed() -> None:
 
 
 def test_many_tombstones_are_skipped_in_several_seeks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scan, "ROWS", 2)
+    monkeypatch.setattr(store_names, "ROWS", 2)
     world = World(3)
     for number in range(100):
         write(world, f"grave\0key{number:03}")
