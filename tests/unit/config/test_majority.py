@@ -110,6 +110,12 @@ def test_the_default_of_r_follows_the_option_for_w():
     assert r_of(Replication(w="majority", r=1).applied_to(classic)) == {1}
 
 
+def test_the_option_for_r_applies_to_a_store_that_states_only_its_w():
+    file = parse(NODES + "[stores.cache]\nw = 1\n[stores.own]\nr = 3", Path())
+    changed = Replication(r=2).applied_to(file).stores
+    assert {name: store.r for name, store in changed.items()} == {"default": 2, "cache": 2, "own": 3}
+
+
 @pytest.mark.parametrize(("w", "r"), [("majority", "majority"), ("majority", 1), (1, 1), (2, 2)])
 def test_a_backup_has_no_word_for_r_and_reads_back_unchanged(w, r):
     tables = store_tables.to_tables({"default": StoreConfig(w=w, r=r)})
