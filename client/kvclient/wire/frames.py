@@ -34,6 +34,8 @@ BATCH_BYTES: Final = 256 * 1024
 
 The limit equals uvloop's read size.
 """
+_IN_PLACE_BYTES_MIN: Final = 4096
+"""From this size on, a frame that has arrived in pieces is decoded in the buffer that has gathered it."""
 
 
 class FrameError(Exception):
@@ -117,7 +119,7 @@ class Decoder:
     Invariant: it never holds more than one incomplete frame of at most `frame_bytes_max` bytes.
     """
 
-    __slots__ = ("_at", "_buffer", "_data", "_need", "frame_bytes_max", "read")
+    __slots__ = ("_at", "_buffer", "_data", "_gathered", "_need", "frame_bytes_max", "read")
 
     def __init__(self, frame_bytes_max: int, read: Reader) -> None:
         self.frame_bytes_max = frame_bytes_max
@@ -126,6 +128,8 @@ class Decoder:
         self._buffer = bytearray()
         """The incomplete frame."""
         self._need = HEADER_BYTES
+        self._gathered: bytearray | None = None
+        """A large frame that `take` has just completed. `next` decodes it in place, which saves two copies."""
         self._data, self._at = b"", 0
         """The bytes passed to `take`, and the offset up to which `next` has consumed them."""
 
@@ -147,13 +151,21 @@ class Decoder:
 
     def take(self, data: bytes) -> None:
         """Append `data` to the stream. The caller must then call `next` until it returns None."""
+        at = 0
         if self._buffer:
-            self._buffer += data
-            if len(self._buffer) < self._need:
+            missing = self._need - len(self._buffer)
+            if len(data) < missing:
+                self._buffer += data
                 return
-            data, self._buffer = bytes(self._buffer), bytearray()
+            if self._need < _IN_PLACE_BYTES_MIN:  # the buffer may hold only a part of a frame's length
+                data = bytes(self._buffer) + data
+            else:
+                self._buffer += memoryview(data)[:missing]
+                self._gathered = self._buffer
+                at = missing
+            self._buffer = bytearray()
         self._data = data
-        self._at = 0
+        self._at = at
 
     def next(self) -> list[Any] | None:
         """Return the next complete batch of messages, or None if there is none.
@@ -161,6 +173,9 @@ class Decoder:
         Raises FrameError for an oversized frame, invalid msgpack, or a message of an unexpected type or shape. The
         decoder must not be used after that.
         """
+        if (gathered := self._gathered) is not None:
+            self._gathered = None
+            return self._batch(memoryview(gathered)[HEADER_BYTES:])
         data = self._data
         at = self._at
         left = len(data) - at
@@ -169,7 +184,7 @@ class Decoder:
             if left >= need:
                 self._at = at + need
                 return self._batch(data[at + HEADER_BYTES : self._at])
-            self._buffer += data[at:]
+            self._buffer += memoryview(data)[at:]
             self._need = need
         self._data = b""
         self._at = 0
@@ -190,7 +205,7 @@ class Decoder:
             raise FrameError(f"a frame of {length} bytes exceeds the limit of {self.frame_bytes_max} bytes")
         return length
 
-    def _batch(self, payload: bytes) -> list[Any]:
+    def _batch(self, payload: bytes | memoryview) -> list[Any]:
         try:
             return self.read(payload)
         except ValidationError as error:

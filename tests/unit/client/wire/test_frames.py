@@ -73,6 +73,15 @@ def test_a_stream_is_decoded_byte_by_byte() -> None:
     assert got == [*MIXED, m.Status(8)]
 
 
+@pytest.mark.parametrize("cut", [1, 4, 5, 40_000])
+def test_the_piece_that_completes_a_large_frame_may_hold_further_frames(cut: int) -> None:
+    decoder, last = Decoder(LIMIT, READ), encode([m.Status(8)], LIMIT)
+    data = encode(MIXED, LIMIT) * 2 + last
+    assert list(decoder.feed(data[:cut])) == []
+    assert list(decoder.feed(data[cut:-1])) == [MIXED, MIXED]
+    assert decoder.held_bytes == len(last) - 1
+
+
 def test_an_incomplete_frame_is_buffered_until_the_rest_arrives() -> None:
     decoder = Decoder(LIMIT, READ)
     data = encode([m.Status(1)], LIMIT) + encode([m.Status(2)], LIMIT)
