@@ -31,10 +31,10 @@ def check(config: Config, source: Path | None) -> None:
     up = _command("kvnode", "up", "--detach", *own_file, *place)
     edit = f'remove storage_engine = "{backends.ROCKSDB}" from {source}, and '
     lines = [
-        f"{backends.lacks_rocksdict(directory)}. Keep using the old Python, or move the data to SQLite.",
-        "1. Start the cluster with the old Python:",
+        f"{backends.lacks_rocksdict(directory)}. Keep using Python 3.14, or move the data to SQLite.",
+        "1. Start the cluster with Python 3.14:",
         up,
-        "2. Stop all programs that write to it. Then, still with the old Python, back it up and move it aside:",
+        "2. Stop all programs that write to it. Then, still with Python 3.14, back it up and move it aside:",
         _command("mkdir", aside),
         f"{_command('echo', '*')} > {shlex.quote(str(aside / '.gitignore'))}",
         _command("kvnode", "backup", backup, *place),

@@ -51,9 +51,9 @@ def load(name: str, directory: Path | None = None) -> Backend:
         return _load_sqlite()
     if not is_rocksdict_installed():
         raise StorageError(
-            f"{lacks_rocksdict(directory)}; use the old Python again. To move a cluster on several hosts to SQLite, set"
+            f"{lacks_rocksdict(directory)}; use Python 3.14 again. To move a cluster on several hosts to SQLite, set"
             f' storage_engine = "{SQLITE}", and rebuild one node at a time from an empty directory with'
-            " `kvnode replace`. If a store has only one replica, take a backup on the old Python instead, and start on"
+            " `kvnode replace`. If a store has only one replica, take a backup on Python 3.14 instead, and start on"
             " empty directories with --restore"
         )
     try:
