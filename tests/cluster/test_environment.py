@@ -21,7 +21,7 @@ PACKAGES = "scripts/walkthrough/packages.txt"
 def clone(tmp_path):
     folder = tmp_path / "my clone"
     (folder / PACKAGES).parent.mkdir(parents=True)
-    for name in ("scripts/_environment", "requirements.lock", "pyproject.toml", PACKAGES):
+    for name in ("scripts/_environment", "requirements.lock", "pyproject.toml", ".python-version", PACKAGES):
         shutil.copy(ROOT / name, folder / name)
     (stubs := tmp_path / "stubs").mkdir()
     (stubs / "pip.py").write_text("import os; exec(os.environ.get('IN_PIP', ''))")
@@ -100,6 +100,14 @@ def test_python3_is_passed_over_only_if_the_locked_packages_lack_wheels_for_it(c
     add_python(clone, "python3.15")
     assert prepare(clone, CHANGED="stubs/python3").stdout == "42\n"
     assert (clone / "asked").exists() == is_passed_over
+
+
+@pytest.mark.slow
+def test_the_version_of_the_clone_is_preferred_to_a_newer_python3(clone):
+    pretend(clone, "sys.version_info = (3, 15, 0) if 'stubs' in sys.executable else (3, 14, 0)")
+    add_python(clone, "python3.14")
+    assert prepare(clone, CHANGED="python").stdout == "42\n"
+    assert (clone / "asked").exists()
 
 
 @pytest.mark.slow
