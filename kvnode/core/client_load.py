@@ -106,7 +106,10 @@ class Tally:
         self.age_s = 0.0
         """The longest time for which one of the client's connections had been in use."""
         self.members: list[int] = []
-        """The smallest hashes of the processes, in order. The list is replaced, and never changed."""
+        """The smallest hashes of the processes, in order, from which a group's size is estimated.
+
+        The list is replaced, and never changed.
+        """
         self.received_bytes = 0
         """The bytes that the node has received from the client."""
         self.sent_bytes = 0

@@ -56,16 +56,18 @@ def critical_domains(
     dead. `down` names the nodes that are already lost. Stores with one replica are ignored, unless all stores have only
     one.
     """
-    first = {zone: group[0] for group in zone_spellings([node.zone for node in nodes]) for zone in group}
-    nodes = [Location(first[node.zone], node.host, node.node) for node in nodes]
-    needs = {(sizes.n, max(sizes.q1, sizes.q2)) for sizes in stores}
-    needs = {need for need in needs if need[0] > 1} or needs
-    groups = {(frozenset(order[:n]), quorum) for order in preference for n, quorum in needs}
+    one_spelling = {zone: group[0] for group in zone_spellings([node.zone for node in nodes]) for zone in group}
+    nodes = [Location(one_spelling[node.zone], node.host, node.node) for node in nodes]
+    checked = [sizes for sizes in stores if sizes.n > 1] or list(stores)
+    needs = {(sizes.n, max(sizes.q1, sizes.q2)) for sizes in checked}
+    replica_sets = {(frozenset(order[:n]), quorum) for order in preference for n, quorum in needs}
     critical: set[tuple[str, str]] = set()
-    for replicas, quorum in groups:
+    for replicas, quorum in replica_sets:
         live = [nodes[index] for index in replicas if index is not None and nodes[index].node not in down]
-        counts = Counter(domain for node in (live if len(live) >= quorum else nodes) for domain in _domains(node))
-        critical.update(domain for domain, count in counts.items() if len(live) - count < quorum)
+        # If the quorum is already gone, the keys lack it after the loss of any domain.
+        candidates = live if len(live) >= quorum else nodes
+        nodes_by_domain = Counter(domain for node in candidates for domain in _domains(node))
+        critical.update(domain for domain, lost in nodes_by_domain.items() if len(live) - lost < quorum)
     if with_zones is None:
         with_zones = has_zones(nodes)
     kinds = ("zone", "host", "node") if with_zones else ("host", "node")

@@ -16,10 +16,12 @@ from a client. Even these writes are rejected once the free space is only enough
 
 from __future__ import annotations
 
+from kvclient.wire.client_messages import CHECK_ETAG, CHECK_PRESENT
 from kvclient.wire.values import NO_BALLOT, body_expires_ms, body_is_absent
 from kvnode.core.model.crdt import DELETES
 from kvnode.core.model.dedup import has_txn_state
-from kvnode.core.model.operation import CHECK_ETAG, CHECK_PRESENT, EVICT, Edit, Operation
+from kvnode.core.model.edit import Edit
+from kvnode.core.model.operation import EVICT, Operation
 from kvnode.core.model.record import NO_RECORD, Entry, KeyState, Record
 from kvnode.core.paxos.register import Register, Verdict, visible_body
 
@@ -33,7 +35,7 @@ def is_read_or_delete(operation: Operation) -> bool:
     """
     if operation.is_read:
         return operation.identity in (0, EVICT)
-    return operation.part is None and all(_deletes(step) for step in operation.steps)
+    return operation.txn_step is None and all(_deletes(step) for step in operation.steps)
 
 
 def may_add_tombstone(operation: Operation) -> bool:

@@ -34,6 +34,8 @@ Rank = tuple[bool, bool, bool, float, int]
 - The node's network distance.
 """
 _HEALTHY: Final[Rank] = (False, False, False, 0.0, 0)
+_AVOIDANCE_FIELDS: Final = 2
+"""How many leading fields of a `Rank` count for requests other than reads."""
 
 
 class HealthRow:
@@ -121,7 +123,7 @@ class HealthTable:
         and the counter rotates the nodes that rank equally.
         """
         if read_turn < 0:
-            return self._sorted(nodes, 2) if self.avoided else nodes
+            return self._sorted(nodes, _AVOIDANCE_FIELDS) if self.avoided else nodes
         orders = self._read_orders.get(nodes)
         if orders is None:
             ring = tuple(sorted(nodes))  # keys with the same replicas must agree, so that their reads share a message

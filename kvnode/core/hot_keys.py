@@ -56,7 +56,9 @@ class HotKeys:
     def _rotate(self, now_s: float) -> None:
         periods = int((now_s - self._rotated_s) / PERIOD_S)
         if periods > 0:
-            self._before, self._total_before = (self._counts, self._total) if periods == 1 else ({}, 0)
+            is_previous = periods == 1  # otherwise the previous period had no requests
+            self._before = self._counts if is_previous else {}
+            self._total_before = self._total if is_previous else 0
             self._counts = {}
             self._total = 0
             self._rotated_s += periods * PERIOD_S

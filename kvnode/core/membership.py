@@ -245,15 +245,18 @@ def _check_enough_nodes(epoch: Epoch, ring: RingRecord, dead: tuple[int, ...]) -
 
     If the change reduces the number of live nodes, only the live nodes are counted.
     """
-    before, left = (
-        sum(not node.node_id or node.node_id not in dead for node in each.nodes) for each in (epoch.ring, ring)
-    )
+    before = _count_live(epoch.ring, dead)
+    left = _count_live(ring, dead)
     for store, (copies, _, _) in ring.stores.items():
         if copies > len(ring.nodes) or (copies > left and left < before):
             raise ChangeRejected(
                 f'store "{store}" has {copies} replicas, but only {left} nodes would be left; add another node'
                 " first, or use `kvnode replace`"
             )
+
+
+def _count_live(ring: RingRecord, dead: tuple[int, ...]) -> int:
+    return len([node for node in ring.nodes if not node.node_id or node.node_id not in dead])
 
 
 # -- Membership changes

@@ -3,6 +3,11 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from typing import Final
+
+_OUTSIDE: Final = 0
+_INSIDE: Final = 1
+"""The parity of a string's position among the bounds, which says whether it is in a range."""
 
 
 class RangeSet:
@@ -35,14 +40,15 @@ class RangeSet:
 
     def add(self, start: bytes, end: bytes) -> None:
         """Add the range [start, end)."""
-        self._set(start, end, 0)
+        self._flip(start, end, _OUTSIDE)
 
     def discard(self, key: bytes) -> None:
         """Remove one key, which may split a range."""
-        self._set(key, key + b"\0", 1)
+        self._flip(key, key + b"\0", _INSIDE)
 
-    def _set(self, start: bytes, end: bytes, parity: int) -> None:
+    def _flip(self, start: bytes, end: bytes, was: int) -> None:
+        """Move all of [start, end) out of the state `was`. Each end needs a bound if that state continues beyond it."""
         if start < end:
             low = bisect_left(self._bounds, start)
             high = bisect_right(self._bounds, end)
-            self._bounds[low:high] = ([start] if low & 1 == parity else []) + ([end] if high & 1 == parity else [])
+            self._bounds[low:high] = ([start] if low & 1 == was else []) + ([end] if high & 1 == was else [])

@@ -44,7 +44,7 @@ def a_put_that_the_round_misses_stays() -> None:
 
 
 def eviction_ignores_the_version(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(change, "evict", lambda key, version: key.follow(TOMBSTONE, 0, key.ballot_ms))
+    patch.setattr(change, "evict", lambda key, version: key.set_as_successor(TOMBSTONE, 0, key.ballot_ms))
 
 
 test_holds, test_breaks = both_ways([

@@ -14,13 +14,15 @@ from typing import Any, NamedTuple
 
 from unit.core.builders import ballot
 
+from kvclient.wire.client_messages import CHECK_NONE
 from kvclient.wire.crdt import TAG_COUNTER, TAG_SET, TAG_SIBLINGS, decode
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_content, body_is_absent
 from kvnode.core.model import crdt
 from kvnode.core.model.crdt import DELETES, CrdtOp, Origin
 from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS
+from kvnode.core.model.edit import Edit
 from kvnode.core.model.hlc import writer_id
-from kvnode.core.model.operation import ACCEPT_AGAIN, CHECK_NONE, REWRITE, Edit, Operation, identity_read
+from kvnode.core.model.operation import ACCEPT_AGAIN, REWRITE, Operation, identity_read
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
 from kvnode.core.model.version import ABSENT_VERSION, ballot_ms, version_timestamp
 from kvnode.core.paxos.proposer import CachedPromise, Next, ReplicaState, Round

@@ -17,21 +17,19 @@ from typing import Final
 
 from unit.core.builders import MS, ballot
 
+from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE
 from kvclient.wire.integers import INTEGER_MIN, integer_content, parse_integer
 from kvclient.wire.values import NO_VERSION, Version, body_content, body_is_absent, body_pack, body_version
 from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS, DedupTable
+from kvnode.core.model.edit import Edit
 from kvnode.core.model.intents import Intent, TxnId
 from kvnode.core.model.operation import (
     APPLIED,
-    CHECK_ABSENT,
-    CHECK_ETAG,
-    CHECK_NONE,
     FENCED,
     LOCKED,
     NOT_APPLIED,
     RESOLVE,
     UNKNOWN,
-    Edit,
     Operation,
     Result,
     TxnStep,
@@ -296,7 +294,7 @@ class Schedule:
 
     def choose(self, key: Key, made: Change, operation: Operation) -> None:
         """Make a proposed record the key's chosen record, and check the invariants."""
-        if isinstance(operation.part, CommitPrimary) and made.results[0].kind is APPLIED:
+        if isinstance(operation.txn_step, CommitPrimary) and made.results[0].kind is APPLIED:
             self.decide(self.txn[operation.name])
         key.record = made.record
         self.check()

@@ -93,7 +93,7 @@ def test_touches_of_a_large_value_run_in_bounded_steps(monkeypatch):
     async def scenario(sim):
         async with kvclient.connect(sim.address, consistency="strong") as kv:
             await kv.put("k", bytes(value_bytes))
-            counts = count_per_iteration(monkeypatch, WorkingState, "follow")
+            counts = count_per_iteration(monkeypatch, WorkingState, "set_as_successor")
             await asyncio.gather(*(kv.touch("k", 60) for _ in range(30)))
             assert max(counts) == crdt.STEP_BYTES_MAX // touch_work_bytes
 

@@ -94,8 +94,13 @@ ENTRY_BYTES: Final[int] = DEDUP_ENTRY_BYTES
 - The version that the operation wrote, packed together with its issue time (44 bytes).
 """
 NO_VERSION_PADDED: Final = Version(bytes(VERSION_BYTES))
+_FIRST_INCOMPLETE_AT: Final = 8
+_SEQUENCE_AT: Final = 16
 _RESULT_AT: Final = 24
 _DEADLINE_AT: Final = 25
+_VERSION_AT: Final = 33
+_ENTRY_END: Final = 77
+"""The offsets of the fields in an entry. The following ones are offsets in its last field, the packed version."""
 _ISSUED_AT: Final = BALLOT_BYTES
 _ISSUED_END: Final = BALLOT_BYTES + 8
 _SPARE_AT: Final = BALLOT_BYTES - 8
@@ -111,9 +116,7 @@ _NO_SERIES: Final = bytes(8)
 
 
 class Completed(ValueObject):
-    """The recorded outcome of an operation: APPLIED, ADDED, UNCHANGED, REFUSED or FENCED, with its
-    version and times.
-    """
+    """The recorded outcome of an operation: APPLIED, ADDED, UNCHANGED, REFUSED or FENCED, with version and times."""
 
     __slots__ = ("deadline_ms", "result", "sequence", "version_and_time")
     __match_args__: ClassVar[tuple[str, ...]] = ("result", "deadline_ms", "version_and_time")
@@ -229,16 +232,16 @@ class DedupTable:
             raise ValueError(f"a deduplication table of {len(encoded)} bytes has an incomplete entry")
         for index in range(len(encoded) // ENTRY_BYTES):
             at = index * ENTRY_BYTES
-            sequence = read_u64(encoded, at + 16)
+            sequence = read_u64(encoded, at + _SEQUENCE_AT)
             result = encoded[at + _RESULT_AT]
             deadline_ms = read_u64(encoded, at + _DEADLINE_AT)
             if result == FORGOTTEN:
                 table.forgot_until_ms = deadline_ms
                 table.forgot_issued_ms = sequence
                 continue
-            name = encoded[at : at + 8]
-            outcome = Completed(result, deadline_ms, encoded[at + 33 : at + 77], sequence)
-            table._add(table._series.get(name), name, read_u64(encoded, at + 8), outcome)
+            name = encoded[at : at + _FIRST_INCOMPLETE_AT]
+            outcome = Completed(result, deadline_ms, encoded[at + _VERSION_AT : at + _ENTRY_END], sequence)
+            table._add(table._series.get(name), name, read_u64(encoded, at + _FIRST_INCOMPLETE_AT), outcome)
         return table
 
     def _add(self, series: _Series | None, name: bytes, first_incomplete: int, outcome: Completed) -> None:

@@ -1,4 +1,11 @@
-"""A strong operation on one key, and the result that a Paxos round produces for it.
+"""A strong `Operation` on one key, as its coordinator queues it, and the `Result` that a Paxos round produces for it.
+
+There are four kinds of operation:
+
+    a read                    has no `steps`; see `read_operation`
+    a write                   has one or more `steps`, each an `Edit`
+    a step of a transaction   has a `txn_step`, such as a prewrite
+    an identity read          has an `identity`: the node itself needs a round that changes no value
 
 An operation's inputs (version checks, content and absolute expiry time) are fixed before the first attempt and stay the
 same in every retry (R16, R63). An operation can therefore be proposed in several Paxos rounds and still take effect
@@ -10,78 +17,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, Protocol
 
-from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT
-from kvclient.wire.integers import INTEGER_MAX
 from kvclient.wire.values import Version
 from kvclient.wire.write_flags import is_converted
-from kvnode.core.model.crdt import CrdtOp
+from kvnode.core.model.edit import Edit
 from kvnode.core.model.value_object import ValueObject
-
-__all__ = ["CHECK_ABSENT", "CHECK_ETAG", "CHECK_NONE", "CHECK_PRESENT", "Edit", "Operation", "Result"]
-
-
-class Edit(ValueObject):
-    """One step of a mutation: a precondition and a change. An operation's steps are applied all or nothing."""
-
-    __slots__ = (
-        "amount", "check", "content", "crdt_op", "expires_at_ms", "keeps_content", "keeps_expiry", "least", "most",
-        "never_lowers", "only_checks", "restored_ms", "version",
-    )  # fmt: skip
-    __match_args__: ClassVar[tuple[str, ...]] = (
-        "check", "version", "content", "expires_at_ms", "amount", "least", "crdt_op", "only_checks", "never_lowers",
-        "most", "keeps_content", "keeps_expiry", "restored_ms",
-    )  # fmt: skip
-
-    def __init__(
-        self,
-        check: int,
-        version: Version,
-        content: bytes,
-        expires_at_ms: int,
-        amount: int | None = None,
-        least: int = 0,
-        crdt_op: CrdtOp | None = None,
-        only_checks: bool = False,
-        never_lowers: bool = False,
-        most: int = INTEGER_MAX,
-        keeps_content: bool = False,
-        keeps_expiry: bool = False,
-        restored_ms: int = 0,
-    ) -> None:
-        self.check = check
-        """The precondition: one of the CHECK constants of `client_messages`."""
-        self.version = version
-        """The version that `check` expects. It is empty, and matches nothing, if the ETag could not be parsed."""
-        self.content = content
-        """The new content. Empty content deletes the key."""
-        self.expires_at_ms = expires_at_ms
-        """Expiry time in Unix milliseconds; 0 means never. An increment sets it only if it creates the key (R72)."""
-        self.amount = amount
-        """For an add, the amount to add to the current integer value. `content` is then empty."""
-        self.least = least
-        """For an add, the smallest allowed sum."""
-        self.crdt_op = crdt_op
-        """The operation to apply to a CRDT value. If set, this is the only step and `content` is empty (R87)."""
-        self.only_checks = only_checks
-        self.never_lowers = never_lowers
-        """Whether the key is a fencing token counter, which is never lowered or deleted and never expires (R81)."""
-        self.most = most
-        """For an add, the greatest allowed sum."""
-        self.keeps_content = keeps_content
-        """Whether the step changes only the expiry, and fails if the key does not exist (R106)."""
-        self.keeps_expiry = keeps_expiry or amount is not None
-        """Whether an existing key keeps its expiry time, so `expires_at_ms` applies only to a new key (R72, R106)."""
-        self.restored_ms = restored_ms
-        """For an add to a fencing token counter, the time of the cluster's restore, or 0 if there was none (R259)."""
-
-    @property
-    def is_blind(self) -> bool:
-        """Whether this is a plain put or delete, whose effect and result do not depend on the current value."""
-        return (
-            self.check == CHECK_NONE
-            and self.crdt_op is None
-            and not (self.only_checks or self.keeps_content or self.keeps_expiry or self.never_lowers)
-        )
 
 
 class TxnStep(Protocol):
@@ -95,20 +34,7 @@ class TxnStep(Protocol):
 
 
 class Operation:
-    """A strong read, mutation or transaction step that is queued for a key at its coordinator.
-
-    Attributes:
-        series: The client's random id for its operations. With `sequence`, it forms the operation id, by which retries
-            are deduplicated (R23).
-        was_proposed: Whether this coordinator has included the operation in an Accept.
-        may_be_chosen: Whether such an Accept may still be chosen. If so, NOT_APPLIED must not be reported.
-        is_read: Whether the operation has no steps, and therefore needs no deduplication.
-        is_explained: Whether the result of a read should include an explanation.
-        may_add_row: False if this delete must fail on a key without a record, because disks are full (R110).
-        on_result: The callback that receives the result.
-        identity: RESOLVE, ACCEPT_AGAIN, REWRITE or EVICT if this is an internal read that forces a Paxos round of that
-            kind; otherwise 0.
-    """
+    """A strong read, mutation or transaction step that is queued for a key at its coordinator."""
 
     __slots__ = (
         "attempt",
@@ -122,11 +48,11 @@ class Operation:
         "may_be_chosen",
         "min_replies",
         "on_result",
-        "part",
         "runs_alone",
         "sequence",
         "series",
         "steps",
+        "txn_step",
         "was_proposed",
     )
 
@@ -140,30 +66,40 @@ class Operation:
         created_at_ms: int,
         deadline_ms: int,
         on_result: Callable[[Result], None] | None = None,
-        part: TxnStep | None = None,
+        txn_step: TxnStep | None = None,
     ) -> None:
         self.steps = steps
-        self.part = part
+        self.txn_step = txn_step
         """The two-phase commit step that this operation performs, or None if it is not part of a transaction."""
-        self.is_read = not steps and part is None
+        self.is_read = not steps and txn_step is None
+        """Whether the operation changes nothing, and therefore needs no deduplication."""
         self.series = series
+        """With `sequence`, the operation id, by which retries are deduplicated (R23). A read has none."""
         self.sequence = sequence
         self.attempt = attempt
+        """How often the client has sent the operation, including this time."""
         self.first_incomplete = first_incomplete
+        """The client has the results of its series below this sequence, so the key may forget them (R23)."""
         self.created_at_ms = created_at_ms
         self.deadline_ms = deadline_ms
         self.on_result = on_result
+        """The callback that receives the result, or None once `complete` has called it."""
         self.was_proposed = False
+        """Whether this coordinator has included the operation in an Accept."""
         self.may_be_chosen = False
+        """Whether such an Accept may still be chosen. If so, NOT_APPLIED must not be reported."""
         self.is_explained = False
+        """Whether the result of a read should include an explanation."""
         self.may_add_row = True
+        """False if this delete must fail on a key without a record, because disks are full (R110)."""
         self.identity = 0
+        """For an identity read, its purpose: RESOLVE, ACCEPT_AGAIN, REWRITE or EVICT. Otherwise 0."""
         self.runs_alone = False
         """Whether the operation shares its round with no other."""
         self.min_replies = 0
         """Number of replies to wait for if the caller wants more than a quorum, and otherwise 0 (R27).
 
-        An operation with a nonzero value is not batched with others.
+        Only operations with the same value share a round.
         """
 
     @property
@@ -243,7 +179,7 @@ def read_operation(now_ms: int, timeout_ms: int, callback: Callable[[Result], No
     return operation
 
 
-# Kinds of results.
+# The kinds of `Result`.
 VALUE: Final = "value"
 APPLIED: Final = "applied"
 CONFLICT: Final = "conflict"

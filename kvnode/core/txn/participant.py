@@ -23,21 +23,12 @@ from __future__ import annotations
 from typing import ClassVar, Final
 
 from kvclient.wire import codes
+from kvclient.wire.client_messages import CHECK_NONE
 from kvclient.wire.values import NO_VERSION, TOMBSTONE, Version, body_pack, body_version
 from kvnode.core.marks import mark
 from kvnode.core.model import dedup
 from kvnode.core.model.intents import Intent, TxnId, make_commit_record
-from kvnode.core.model.operation import (
-    APPLIED,
-    CHECK_NONE,
-    CONFLICT,
-    FENCED,
-    LOCKED,
-    NOT_APPLIED,
-    UNKNOWN,
-    Operation,
-    Result,
-)
+from kvnode.core.model.operation import APPLIED, CONFLICT, FENCED, LOCKED, NOT_APPLIED, UNKNOWN, Operation, Result
 from kvnode.core.model.value_object import ValueObject
 from kvnode.core.model.version import ABSENT_VERSION
 from kvnode.core.paxos.change import mutate
@@ -118,7 +109,7 @@ class Prewrite(ValueObject):
         changes = key.changes
         outcome, _ = key.edit(operation.steps, operation.created_at_ms)
         new_body = key.body if outcome != dedup.UNCHANGED else b""
-        key.take(before)
+        key.set_body(before)
         key.changes = changes  # A prewrite is last in its round, so no other operation gets this version.
         if outcome == dedup.REFUSED:
             return Result(CONFLICT, body=before)
@@ -384,7 +375,7 @@ class ResolveIntent(ValueObject):
             outcome = dedup.APPLIED if intent.body else dedup.UNCHANGED
             version = body_version(intent.body) if intent.body else dedup.NO_VERSION_PADDED
             if intent.body:
-                key.take(intent.body)
+                key.set_body(intent.body)
             done = dedup.completed(outcome, intent.issued_ms, intent.deadline_ms, version)
             table.record(intent.series, intent.first_incomplete, intent.sequence, done)
         elif intent.run > self.run or self.txn_primary not in (b"", intent.txn_primary):

@@ -20,12 +20,14 @@ from typing import Any, Final, cast
 from msgspec.structs import astuple
 
 from kvclient.wire import codes
+from kvclient.wire.client_messages import CHECK_NONE
 from kvclient.wire.crdt import TAG_COUNTER
 from kvclient.wire.values import NO_VERSION, STAMP_BYTES, VERSION_BYTES, Version, stamp_unpack, version_timestamp_ms
 from kvnode.config import Limits
 from kvnode.core.health import WRITE_TRIPS
+from kvnode.core.model.edit import Edit
 from kvnode.core.model.hlc import is_plausible
-from kvnode.core.model.operation import CHECK_NONE, Edit, Operation, Result, read_operation
+from kvnode.core.model.operation import Operation, Result, read_operation
 from kvnode.core.model.version import version_timestamp
 from kvnode.server import messages as m
 from kvnode.server.cluster.restore_time import RestoreTime

@@ -10,13 +10,14 @@ from typing import Annotated, Final, NamedTuple
 
 from msgspec import DecodeError, Meta, msgpack
 
+from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT
 from kvclient.wire.crdt import TYPES
 from kvclient.wire.integers import BOUNDED_OPERAND_BYTES, OPERAND_BYTES, operand_most, operand_unpack
 from kvclient.wire.values import NO_VERSION, TAG_JSON, TTL_MS_MAX, Version, content_tag, parse_etag
 from kvnode.config import Limits
 from kvnode.core.acl import LOCK_TOKENS
 from kvnode.core.model.crdt import VECTOR_BYTES_MAX, CrdtOp, parse_op
-from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT, Edit
+from kvnode.core.model.edit import Edit
 from kvnode.server import messages as m
 from kvnode.server.cluster.view import Placement
 

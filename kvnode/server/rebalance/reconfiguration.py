@@ -19,12 +19,14 @@ from typing import Any, Final, cast
 
 from kvclient.wire import codes
 from kvclient.wire.admin_replies import ChangeReply
+from kvclient.wire.client_messages import CHECK_ABSENT
 from kvclient.wire.status import CATCHING_UP, DISK_FULL, SLOW_LOOP
 from kvclient.wire.values import NO_VERSION, TAG_BYTES, Ballot, content_pack
 from kvnode.core import membership, placement, ring_description
 from kvnode.core.acl import User
 from kvnode.core.membership import Candidate, ChangeRejected, Epoch, NothingToChange
-from kvnode.core.model.operation import APPLIED, CHECK_ABSENT, CONFLICT, NOT_APPLIED, Edit, Operation, Result
+from kvnode.core.model.edit import Edit
+from kvnode.core.model.operation import APPLIED, CONFLICT, NOT_APPLIED, Operation, Result
 from kvnode.core.model.version import is_ballot
 from kvnode.core.ring import RingNode, RingRecord
 from kvnode.server import messages as m

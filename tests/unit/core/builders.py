@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from kvclient.wire.client_messages import ADD
+from kvclient.wire.client_messages import ADD, CHECK_ABSENT, CHECK_ETAG, CHECK_NONE
 from kvclient.wire.crdt import TAG_SET
 from kvclient.wire.integers import INTEGER_MIN
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version, body_pack
 from kvnode.core.model.crdt import DELETES, CrdtOp, Origin, apply_op
 from kvnode.core.model.dedup import DedupTable
+from kvnode.core.model.edit import Edit
 from kvnode.core.model.intents import Intent
-from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, Edit, Operation
+from kvnode.core.model.operation import Operation
 from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from kvnode.core.paxos.proposer import ReplicaState

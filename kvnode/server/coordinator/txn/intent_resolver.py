@@ -111,9 +111,9 @@ class IntentResolver:
         )
         code = ""
         if status.kind in (APPLIED, FENCED):
-            part = ResolveIntent(status.kind is APPLIED, status.run, intent.txn_primary)
+            txn_step = ResolveIntent(status.kind is APPLIED, status.run, intent.txn_primary)
             results: Inbox[Result] = Inbox(rpc)
-            operation = cleanup_operation(intent.name, part, results.put)
+            operation = cleanup_operation(intent.name, txn_step, results.put)
             rpc.renew(self._clock.monotonic_s() + TXN_STEP_S)
             self._strong.execute(key, self._peers.view.of_key(key), operation)
             yield from results.get_before_deadline()

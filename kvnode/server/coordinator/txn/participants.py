@@ -17,8 +17,9 @@ from typing import Any, Final
 from kvclient.wire import codes
 from kvnode.config import Limits
 from kvnode.core.marks import mark
+from kvnode.core.model.edit import Edit
 from kvnode.core.model.intents import TxnId
-from kvnode.core.model.operation import APPLIED, NOT_APPLIED, Edit, Operation, Result, TxnStep
+from kvnode.core.model.operation import APPLIED, NOT_APPLIED, Operation, Result, TxnStep
 from kvnode.core.txn.participant import CheckTxnStatus, Prewrite, ResolveIntent
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
@@ -259,16 +260,16 @@ class Participants:
         first_incomplete = 0
         deadline_ms = NO_DEADLINE_MS
         packed = b""
-        part: TxnStep
+        txn_step: TxnStep
         if isinstance(message, m.Prewrite):
-            part = Prewrite(message.run, message.since_ms, message.digest, message.txn_primary)
+            txn_step = Prewrite(message.run, message.since_ms, message.digest, message.txn_primary)
             first_incomplete = message.first_incomplete
             deadline_ms = message.deadline_ms
             packed = message.steps
         elif isinstance(message, m.ResolveIntent):
-            part = ResolveIntent(bool(message.is_applied), message.run)
+            txn_step = ResolveIntent(bool(message.is_applied), message.run)
         else:
-            part = CheckTxnStatus(message.run, message.deadline_ms)
+            txn_step = CheckTxnStatus(message.run, message.deadline_ms)
         if packed:
             name = key[len(placement.prefix) :]
             if fence.blocks(name):
@@ -283,14 +284,14 @@ class Participants:
             callback = partial(_end_prewrite, fence.admit(name), callback)
         operation = Operation(
             steps, message.series, message.sequence, 1, first_incomplete, message.issued_at_ms, deadline_ms,
-            callback, part,
+            callback, txn_step,
         )  # fmt: skip
         if isinstance(message, m.PrewriteWithW):
             operation.min_replies = placement.voters.min_replies(message.w)
         self._strong.submit(key, placement, operation)
 
 
-def cleanup_operation(name: TxnId, part: TxnStep, on_result: Callable[[Result], None]) -> Operation:
+def cleanup_operation(name: TxnId, txn_step: TxnStep, on_result: Callable[[Result], None]) -> Operation:
     """Return the operation for a step that follows the decision of transaction `name`, and so has no deadline."""
     series, sequence = name
     return Operation(
@@ -302,7 +303,7 @@ def cleanup_operation(name: TxnId, part: TxnStep, on_result: Callable[[Result], 
         created_at_ms=0,
         deadline_ms=NO_DEADLINE_MS,
         on_result=on_result,
-        part=part,
+        txn_step=txn_step,
     )
 
 

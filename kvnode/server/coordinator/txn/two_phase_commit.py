@@ -28,6 +28,7 @@ from kvclient.wire.ttls import extend_ttls
 from kvclient.wire.values import VERSION_BYTES, Version, body_version
 from kvnode.config import Limits
 from kvnode.core.marks import mark
+from kvnode.core.model.edit import Edit
 from kvnode.core.model.intents import CommitRecord, TxnId
 from kvnode.core.model.operation import (
     ACCEPT_AGAIN,
@@ -36,7 +37,6 @@ from kvnode.core.model.operation import (
     NOT_APPLIED,
     UNKNOWN,
     VALUE,
-    Edit,
     Operation,
     Result,
     TxnStep,
@@ -295,21 +295,23 @@ class Transactions:
         result = yield from self._strong.read(rpc, key, self._peers.view.of_key(key), timeout_ms)
         return result.body if result.kind is VALUE and precondition_fails(work.steps, result.body) else None
 
-    def _submit(self, events: Inbox[_Event], work: _Work, part: TxnStep, on_result: Callable[[Result], Next]) -> None:
-        """Queue the two-phase-commit step `part` on the transaction's primary key, which records its outcome.
+    def _submit(
+        self, events: Inbox[_Event], work: _Work, txn_step: TxnStep, on_result: Callable[[Result], Next]
+    ) -> None:
+        """Queue the two-phase-commit step `txn_step` on the transaction's primary key, which records its outcome.
 
         When the step completes, an event is put into `events`. Calling that event passes the result to `on_result`.
         """
         mutate = work.mutate
         key = work.keys[0]
-        steps = work.steps if isinstance(part, CommitPrimary) else ()  # a status check changes no value
+        steps = work.steps if isinstance(txn_step, CommitPrimary) else ()  # a status check changes no value
         operation = Operation(
             steps, mutate.series, mutate.sequence, mutate.attempt, work.first_incompletes[0], mutate.issued_at_ms,
             mutate.deadline_ms + (0 if steps else TXN_LAST_QUERY_MS),
-            lambda result: events.put(partial(on_result, result)), part,
+            lambda result: events.put(partial(on_result, result)), txn_step,
         )  # fmt: skip
         placement = self._peers.view.of_key(key)
-        if isinstance(part, CommitPrimary):
+        if isinstance(txn_step, CommitPrimary):
             operation.min_replies = placement.voters.min_replies(mutate.w)
         self._strong.execute(key, placement, operation)
 
@@ -367,8 +369,8 @@ class Transactions:
             if cleanup is None:
                 cleanup = cleanup_operation(name, DropCommitRecords([]), lambda result: None)
                 self._schedule_cleanup(key, cleanup)
-            assert isinstance(cleanup.part, DropCommitRecords)
-            cleanup.part.names.append(name)
+            assert isinstance(cleanup.txn_step, DropCommitRecords)
+            cleanup.txn_step.names.append(name)
 
     def _schedule_cleanup(self, key: bytes, cleanup: Operation) -> None:
         self._strong.piggybacked[key] = cleanup

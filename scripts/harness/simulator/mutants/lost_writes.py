@@ -7,10 +7,11 @@ from typing import Any
 from kvclient.ops.requests import read_check
 from kvclient.ops.requests.strong_write import StrongAttempts
 from kvclient.state.session import SessionVersions
+from kvclient.wire.client_messages import CHECK_ABSENT
 from kvclient.wire.values import TOMBSTONE
 from kvnode.core.full_disk import may_add_tombstone
 from kvnode.core.model import dedup
-from kvnode.core.model.operation import APPLIED, CHECK_ABSENT, Operation, Result
+from kvnode.core.model.operation import APPLIED, Operation, Result
 from kvnode.core.model.record import NO_ENTRY
 from kvnode.core.paxos import change
 from kvnode.core.paxos.key_state import WorkingState
@@ -23,7 +24,7 @@ from scripts.harness.simulator.patching import Patcher
 
 
 def housekeeping_takes_the_rounds_ballot(patch: Patcher) -> None:
-    patch.setattr(WorkingState, "follow", WorkingState.set)
+    patch.setattr(WorkingState, "set_as_successor", WorkingState.set)
     overtaken_write_is_acknowledged(patch)  # at one coordinator, a conversion would save the write too (R224)
 
 
@@ -47,7 +48,7 @@ def delete_of_absent_key_writes_nothing(patch: Patcher) -> None:
         outcome = edit(key, steps, created_at_ms)
         if not was_absent or key.content or outcome[0] != dedup.APPLIED or steps[0].crdt_op is not None:
             return outcome
-        key.take(body)
+        key.set_body(body)
         key.changes = changes
         return dedup.UNCHANGED, dedup.NO_VERSION_PADDED
 

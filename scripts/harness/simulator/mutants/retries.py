@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.ops.requests import refusal
+from kvclient.wire.client_messages import CHECK_ETAG
 from kvclient.wire.integers import parse_integer, with_sum
 from kvclient.wire.values import body_pack
 from kvnode.core.model import dedup
 from kvnode.core.model.dedup import DedupTable
-from kvnode.core.model.operation import CHECK_ETAG, CONFLICT, Result
+from kvnode.core.model.operation import CONFLICT, Result
 from kvnode.core.model.record import Record
 from kvnode.core.model.version import ABSENT_VERSION
 from kvnode.core.paxos import change
@@ -105,7 +106,7 @@ def condition_is_checked_on_local_replica_only(patch: Patcher) -> None:
 
     def mutated(strong: Any, key: bytes, placement: Any, operation: Any) -> None:
         body = strong._registers.get(key).durable.committed.body
-        step = operation.steps[0] if operation.steps and operation.part is None else None
+        step = operation.steps[0] if operation.steps and operation.txn_step is None else None
         if step is not None and step.check == CHECK_ETAG and body and step.version != body[:44]:
             operation.complete(Result(CONFLICT, body=body))
         else:

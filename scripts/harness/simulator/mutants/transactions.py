@@ -125,7 +125,7 @@ def intent_is_assumed_resolved_without_accept(patch: Patcher) -> None:
         return result
 
     def unchecked(round_: Round, ballot: Any) -> bool:
-        return isinstance(round_.operations[0].part, ResolveIntent) or has_evidence(round_, ballot)
+        return isinstance(round_.operations[0].txn_step, ResolveIntent) or has_evidence(round_, ballot)
 
     patch.setattr(ResolveIntent, "do", mutated)
     patch.setattr(Round, "_has_evidence", unchecked)
@@ -191,7 +191,7 @@ def writes_ignore_intents(patch: Patcher) -> None:
     mutate = change.mutate
 
     def mutated(key: WorkingState, operation: Any) -> Result:
-        is_held, key.is_locked = key.is_locked, key.is_locked and operation.part is not None
+        is_held, key.is_locked = key.is_locked, key.is_locked and operation.txn_step is not None
         result = mutate(key, operation)
         key.is_locked = is_held
         return result

@@ -9,7 +9,8 @@ from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, split_sum, with_sum
 from kvclient.wire.values import TOMBSTONE, body_pack, body_times
 from kvnode.core.model import dedup
 from kvnode.core.model.dedup import DedupTable
-from kvnode.core.model.operation import APPLIED, CONFLICT, Edit, Operation, Result
+from kvnode.core.model.edit import Edit
+from kvnode.core.model.operation import APPLIED, CONFLICT, Operation, Result
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Record
 from kvnode.core.paxos.change import Change, apply
 

@@ -5,21 +5,13 @@ from __future__ import annotations
 import pytest
 from unit.core.builders import MS, ballot, cas, create, delete, entry, eventual, operation, put, record, version
 
+from kvclient.wire.client_messages import CHECK_NONE
 from kvclient.wire.values import NO_BASE_BALLOT, NO_VERSION, Version, body_content, body_times, body_version
 from kvnode.core.model import dedup
 from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS, KEPT_LATE_MAX, Completed, DedupTable, completed
+from kvnode.core.model.edit import Edit
 from kvnode.core.model.hlc import writer_id
-from kvnode.core.model.operation import (
-    APPLIED,
-    CHECK_NONE,
-    CONFLICT,
-    NOT_APPLIED,
-    UNKNOWN,
-    VALUE,
-    Edit,
-    Operation,
-    Result,
-)
+from kvnode.core.model.operation import APPLIED, CONFLICT, NOT_APPLIED, UNKNOWN, VALUE, Operation, Result
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Record
 from kvnode.core.model.version import version_eventual, version_successor
 from kvnode.core.paxos.change import Change, apply

@@ -19,13 +19,23 @@ from unit.core.builders import (
     without_elements,
 )
 
-from kvclient.wire.client_messages import ADD, CHECK_STILL_ABSENT, PUT, REMOVE
+from kvclient.wire.client_messages import (
+    ADD,
+    CHECK_ABSENT,
+    CHECK_ETAG,
+    CHECK_NONE,
+    CHECK_PRESENT,
+    CHECK_STILL_ABSENT,
+    PUT,
+    REMOVE,
+)
 from kvclient.wire.crdt import TAG_SET
 from kvclient.wire.integers import integer_content, split_sum
 from kvclient.wire.values import NO_VERSION, Version, body_pack
 from kvnode.core.model.crdt import CrdtOp, Origin, apply_op
+from kvnode.core.model.edit import Edit
 from kvnode.core.model.hlc import timestamp_to_ms
-from kvnode.core.model.operation import APPLIED, CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT, CONFLICT, Edit
+from kvnode.core.model.operation import APPLIED, CONFLICT
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Record
 from kvnode.core.model.version import (
     ABSENT_VERSION,

@@ -7,20 +7,11 @@ import random
 import pytest
 from unit.core.builders import MS, ballot, create, put, record
 
+from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_NONE
 from kvclient.wire.values import NO_VERSION, TOMBSTONE, body_pack
 from kvnode.core.model.dedup import ENTRIES_MAX, KEEP_AFTER_DEADLINE_MS, DedupTable, ends_ms
-from kvnode.core.model.operation import (
-    APPLIED,
-    CHECK_ABSENT,
-    CHECK_NONE,
-    CONFLICT,
-    FENCED,
-    UNKNOWN,
-    Edit,
-    Operation,
-    Result,
-    TxnStep,
-)
+from kvnode.core.model.edit import Edit
+from kvnode.core.model.operation import APPLIED, CONFLICT, FENCED, UNKNOWN, Operation, Result, TxnStep
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Record
 from kvnode.core.paxos import change
 from kvnode.core.txn.coordinator import Next, TxnStateMachine
