@@ -31,7 +31,7 @@ from kvnode.local import daemon, plan
 from kvnode.local.fault_cluster import FAULTS, FaultCluster
 from kvnode.server.process.process import FAULTS_VARIABLE
 from kvnode.tools.admin.target import Target
-from kvnode.tools.cli.status import fetch_status
+from kvnode.tools.cli.status_query import fetch_status
 from scripts.benchmarks.other_stores import COPIES, HOST, find, when_ready
 
 TIMEOUT_S: Final = 5.0

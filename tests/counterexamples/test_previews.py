@@ -24,8 +24,9 @@ from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk.backup import backup
 from kvnode.tools.bulk.importing import importer
 from kvnode.tools.bulk.restore import differences
+from kvnode.tools.bulk.restore.part import Part
 from kvnode.tools.bulk.restore.preview import Window, preview
-from kvnode.tools.bulk.restore.restore_part import Part, restore_selected
+from kvnode.tools.bulk.restore.restore_part import restore_selected
 from kvnode.tools.bulk.restore.selection import Selection
 from kvnode.tools.bulk.restore.sorted_part import sorted_part
 from scripts.harness.simulator.mutants import backups

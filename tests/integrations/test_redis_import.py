@@ -33,6 +33,7 @@ from kvnode.server.security import certificates
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk.importing import django_entries, importer, redis_source
 from kvnode.tools.bulk.importing.formats import ReadOptions
+from kvnode.tools.bulk.importing.report import Report
 
 pytestmark = pytest.mark.extras
 
@@ -78,10 +79,10 @@ def store(node: RealCluster, request: pytest.FixtureRequest) -> Iterator[kvclien
 
 
 @pytest.fixture
-def run(node: RealCluster, store: kvclient.sync.Store, redis: Any, url: str) -> Callable[..., importer.Report]:
+def run(node: RealCluster, store: kvclient.sync.Store, redis: Any, url: str) -> Callable[..., Report]:
     """Import into the test's store, without the cost of a process."""
 
-    def run(source: str = url, **options: Any) -> importer.Report:
+    def run(source: str = url, **options: Any) -> Report:
         job = importer.ImportJob(source, store.name, True, 30, "strong", 64, False, None, False, ReadOptions(**options))
         return importer.run_import(job, Target(parse_seeds(node.addresses).addresses, ()))
 

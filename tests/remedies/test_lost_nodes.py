@@ -8,7 +8,7 @@ from itertools import combinations
 import pytest
 
 from kvnode.tools.admin import target
-from kvnode.tools.cli.ring import REFUSED, ChangeRequest, send_change
+from kvnode.tools.cli.change_runner import REFUSED, ChangeRequest, send_change
 
 pytestmark = pytest.mark.slow
 

@@ -20,7 +20,7 @@ from kvnode.server.cluster import unreachable_log
 from kvnode.testing.simulation.world import MAIN
 from kvnode.tools.admin import output, target
 from kvnode.tools.admin.progress_line import Step
-from kvnode.tools.cli.ring import ChangeRequest, send_change
+from kvnode.tools.cli.change_runner import ChangeRequest, send_change
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from kvnode.config import local
 from kvnode.server import messages as m
 from kvnode.server.coordinator.budget.recency import bytes_used_before
 from kvnode.tools.admin import diagnosis
-from kvnode.tools.admin.budget_notices import noting_evictions
+from kvnode.tools.admin.evictions import noting_evictions
 from kvnode.tools.bulk.importing.checkpoint import Checkpoint, Source
 from kvnode.tools.bulk.importing.importer import Importer, ImportJob
 from scripts.benchmarks import budgets as benchmark

@@ -13,7 +13,7 @@ import kvclient
 from kvnode.config import StoreConfig
 from kvnode.dapr.http.health import QuorumHealth
 from kvnode.tools.admin import store_summary
-from kvnode.tools.cli.status import ClusterStatus
+from kvnode.tools.cli.status_report import ClusterStatus
 
 
 async def status_of(kv):

@@ -15,7 +15,7 @@ from kvclient.internal import parse_seeds
 from kvnode.testing.simulation.world import SimWorld
 from kvnode.tools.admin import probe
 from kvnode.tools.admin.target import Target
-from kvnode.tools.cli.status import fetch_status
+from kvnode.tools.cli.status_query import fetch_status
 
 TARGET = Target(parse_seeds([node.address for node in CONFIG.nodes]).addresses, ("n1", "n2", "n3"))
 

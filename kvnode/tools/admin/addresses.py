@@ -1,4 +1,7 @@
-"""Decide whether two lists of addresses have one in common, however its host is spelled."""
+"""Decide whether two lists of addresses have one in common, however its host is spelled.
+
+`kvnode apply` uses this to notice a cluster file that describes another cluster than the selected one.
+"""
 
 from __future__ import annotations
 

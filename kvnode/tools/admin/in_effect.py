@@ -1,7 +1,10 @@
-"""Ask the nodes of a local cluster which settings they use. No file can say that, because of R122.
+"""Ask the nodes of a local cluster which settings they use, for `pending_edits` to compare with the user's file.
 
-The stores, the ring, the users and the storage engines come from the nodes' replies. The other settings come from the
-supervisor's copy of the cluster file. They are read only when a process starts, and only `kvnode up` writes them.
+No file can answer this, because the nodes agree on the store settings and may decline an edit (R122). The stores, the
+ring, the users and the storage engines therefore come from the nodes' replies.
+
+The other settings come from the *copy*: the cluster file that `kvnode up` writes to the data directory for its nodes.
+A process reads those settings only when it starts, so the copy is right about them.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from kvclient import KvError
 from kvclient.internal import Table
 from kvclient.wire import client_messages as m
 from kvclient.wire.admin_replies import ChangeReply
-from kvclient.wire.status import NodeStatus
+from kvclient.wire.status import NodeStatus, SettingsStatus
 from kvnode.config import Config, NodeConfig, store_tables
 from kvnode.config.security import users_digest
 from kvnode.local import edits, saved_config, statefile
@@ -155,6 +158,11 @@ def _is_settled(found: InEffect, copy: Config) -> bool:
     reports = [node["settings"] for node in found.nodes]
     if not found.has_users_of(copy) or any(each["is_proposing"] for each in reports):
         return False
-    if not edits.of_stores(found.config, copy):
-        return not any(each["stores_differ"] for each in reports)
-    return all(each["stores_differ"] and (each["reason"] or not each.get("has_edits")) for each in reports)
+    if edits.of_stores(found.config, copy):
+        return all(map(_has_declined_stores, reports))
+    return not any(each["stores_differ"] for each in reports)
+
+
+def _has_declined_stores(report: SettingsStatus) -> bool:
+    """Return whether a node has read other store settings than the cluster's, and will not propose them."""
+    return bool(report["stores_differ"] and (report["reason"] or not report.get("has_edits")))

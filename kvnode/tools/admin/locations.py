@@ -70,18 +70,20 @@ def mismatches(ring: Sequence[Location], reports: Reports) -> list[str]:
     """
     ring = [each for each in ring if each.node in reports]
     zone_of = zones({each.node: reports[each.node] for each in ring})
-    if len(zone_of) == len(ring) and len(set(zone_of.values())) > 1:
+    all_report_zones = len(zone_of) == len(ring)
+    if all_report_zones and len(set(zone_of.values())) > 1:
         kind = "zone"
         places = zone_of
         pairs = {(each.zone, places[each.node]) for each in ring}
-        is_wrong = not len(pairs) == len({each.zone for each in ring}) == len(set(places.values()))
+        is_one_to_one = len(pairs) == len({each.zone for each in ring}) == len(set(places.values()))
+        is_wrong = not is_one_to_one
     else:
         kind = "machine"
         places = hosts(ring, reports)
         # Within a single zone, only their addresses keep the replicas apart.
         has_zones = len({each.zone for each in ring}) > 1
         pairs = {(each.zone if has_zones else each.host, places[each.node]) for each in ring}
-        is_wrong = len(pairs) > len(set(places.values()))
+        is_wrong = len(pairs) > len(set(places.values()))  # the ring has several names for some machine
     members: dict[str, list[str]] = {}
     for each in ring:
         members.setdefault(places[each.node], []).append(each.node)

@@ -25,9 +25,8 @@ async def get(found: Target, node: str, store: str, key: str, timeout_s: float) 
     owners = [table.names[index] for index in table.preference[table.partition(name)]][: table.settings(store).replicas]
     if node not in owners:
         raise InvalidRequest(f"--at {node} is not a replica of this key; the replicas are {', '.join(owners)}")
-    host, port = dict(zip(found.names, found.addresses, strict=True)).get(
-        node, table.addresses[table.names.index(node)]
-    )
+    given = dict(zip(found.names, found.addresses, strict=True))
+    host, port = given.get(node, table.addresses[table.names.index(node)])
     query = Get(number=1, name=name, strong=0, r=1, timeout_ms=max(1, int(timeout_s * 1000)), explain=1)
     reply = await probe.request(host, port, found.cluster, query, timeout_s)
     return item_from_body(key, reply.message.body, reply.message.explanation)

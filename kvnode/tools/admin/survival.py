@@ -33,9 +33,7 @@ def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
     """
     needs = {(each.replicas, replicas_needed(each)) for each in map(table.settings, table.stores)}
     stores = [Quorums(replicas, needed, needed) for replicas, needed in needs]
-    serving = {node["node"] for node in nodes if node["state"] == SERVING}
-    down = set(table.names) - (serving & _reached(nodes) or serving)
-    down.update(disk_faults({node["node"]: node for node in nodes}))
+    down = _lost_already(table, nodes)
 
     ring = locations.declared(table)
     reports = locations.reported(nodes)
@@ -49,7 +47,8 @@ def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
     live_hosts = {name: host for name, host in hosts.items() if name not in down}
     # A local cluster has zones only to rehearse their loss, and its file already says that they share a machine.
     is_local = len({each.host for each in ring}) == 1 and is_loopback(ring[0].host)
-    merged = locations.merge_zones(zones if is_local else locations.merge_zones(zones, live_hosts), real_zones)
+    merged_by_host = zones if is_local else locations.merge_zones(zones, live_hosts)
+    merged = locations.merge_zones(merged_by_host, real_zones)
     spelled = {zone: group[0] for group in zone_spellings(merged.values()) for zone in group}
     actual = [Location(merged[name], hosts[name], name) for name in table.names]
     with_zones = knows_zones or has_zones(ring)
@@ -58,6 +57,14 @@ def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
         names = [zone for name, zone in zones.items() if spelled[merged[name]] in critical["zone"]]
         critical["zone"] = [group[0] for group in zone_spellings(names)]
     return critical
+
+
+def _lost_already(table: Table, nodes: Sequence[NodeStatus]) -> set[str]:
+    """Return the nodes that do not serve, are cut off, or cannot store writes."""
+    serving = {node["node"] for node in nodes if node["state"] == SERVING}
+    # If no node reaches another, as in a cluster of one, none counts as cut off.
+    connected = (serving & _reached(nodes)) or serving
+    return (set(table.names) - connected).union(disk_faults({node["node"]: node for node in nodes}))
 
 
 def unverified(critical: Critical, nodes: Sequence[NodeStatus]) -> list[str]:

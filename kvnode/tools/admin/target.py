@@ -29,6 +29,10 @@ from kvnode.local import discovery, plan, saved_config, statefile
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import output
 
+_CA_VARIABLE = VARIABLES[0]
+_IDENTITY_VARIABLES = VARIABLES[1:]
+"""The environment variables that say who a client is: its certificate, its key, its token and its token file."""
+
 ADMIN = "admin"
 """The name of the default user for commands. It applies unless the environment already holds credentials.
 
@@ -99,7 +103,7 @@ def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: 
     path = find_config(config, data_dir)
     found = from_file(path)
     if found.config is not None:
-        _check_not_another(found.config, config, data_dir)
+        _check_ports_are_own(found.config, config, data_dir)
         use_credentials(found.config, ADMIN)
     source = config or (None if data_dir else plan.DEFAULT_CONFIG)
     is_derived = source is not None and source != path and source.is_file() and statefile.is_supervised(path.parent)
@@ -145,11 +149,11 @@ def variable_elsewhere(config: Config | None) -> str:
 def load_config(config: Path | None, data_dir: Path | None) -> Config:
     """Return the selected cluster's configuration, for a server that is its client. Raises as `find` does."""
     loaded = _load(find_config(config, data_dir))
-    _check_not_another(loaded, config, data_dir)
+    _check_ports_are_own(loaded, config, data_dir)
     return loaded
 
 
-def _check_not_another(loaded: Config, config: Path | None, data_dir: Path | None) -> None:
+def _check_ports_are_own(loaded: Config, config: Path | None, data_dir: Path | None) -> None:
     """Raise LocalError if another folder's local cluster has the addresses of the selected cluster, `loaded`.
 
     A file without data of its own may be meant to describe that cluster. It gets only a warning, unless it was found
@@ -196,13 +200,13 @@ def _from_url(url: Url) -> Target:
     """
     options = dict(url.options)
     if options.keys() & {"cert", "key", "token"}:  # the URL's identity replaces that of the environment
-        for name in VARIABLES[1:]:
+        for name in _IDENTITY_VARIABLES:
             os.environ.pop(name, None)
     for option, name in zip(("ca", "cert", "key", "token"), VARIABLES, strict=False):
         if option in options:
             os.environ[name] = options.pop(option)
     if url.seeds.ca:
-        os.environ.setdefault(VARIABLES[0], url.seeds.ca)
+        os.environ.setdefault(_CA_VARIABLE, url.seeds.ca)
     cluster = options.pop("cluster", url.seeds.cluster)
     return Target(url.addresses, tuple(map(str, url.addresses)), cluster, options=options)
 
@@ -211,8 +215,8 @@ def use_credentials(config: Config, user: str) -> None:
     """Set the credential environment variables to `user`'s certificate, unless they already specify an identity."""
     if config.security.clients != "users":
         return
-    os.environ.setdefault(VARIABLES[0], str(config.ca))
-    os.environ |= dict(zip(VARIABLES[1:], _default_pair(config, user), strict=False))
+    os.environ.setdefault(_CA_VARIABLE, str(config.ca))
+    os.environ |= dict(zip(_IDENTITY_VARIABLES, _default_pair(config, user), strict=False))
 
 
 def admin_credentials(config: Config) -> credentials.Credentials:
@@ -225,7 +229,9 @@ def admin_credentials(config: Config) -> credentials.Credentials:
 def _default_pair(config: Config, user: str) -> tuple[str, ...]:
     """Return the certificate and key of `user`, or nothing if there is none or the environment has an identity."""
     cert, key = config.pair(user)
-    return (str(cert), str(key)) if cert.exists() and not any(name in os.environ for name in VARIABLES[1:]) else ()
+    return (
+        (str(cert), str(key)) if cert.exists() and not any(name in os.environ for name in _IDENTITY_VARIABLES) else ()
+    )
 
 
 def find_config(config: Path | None, data_dir: Path | None) -> Path:

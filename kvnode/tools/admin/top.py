@@ -260,18 +260,31 @@ def _busiest(rows: list[Report], limit: int) -> tuple[list[Report], list[Report]
 
 def main_subject(samples: Sequence[tuple[Subject, float]]) -> Subject:
     """Return the kind of call with the most load, and the store and the key or prefix that this kind uses most."""
-    kinds = _sums((subject[0], load) for subject, load in samples)
+    kinds = _sums((_kind(subject), load) for subject, load in samples)
     kind = max(kinds, key=kinds.__getitem__, default="")
-    loads = _sums((wider, load) for subject, load in samples if subject[0] == kind for wider in _widened(subject))
+    loads = _sums((wider, load) for subject, load in samples if _kind(subject) == kind for wider in _widened(subject))
     major = [subject for subject, load in loads.items() if load > 1.001 * _SHARE_MIN * kinds[kind]]
     if not major:  # the client uses many stores
-        return max(loads, key=lambda subject: (loads[subject], len(subject[2])), default=(kind, "", "", False))
+        return max(loads, key=lambda subject: (loads[subject], len(_key(subject))), default=(kind, "", "", False))
     wider = {prefix for subject in major for prefix in _widened(subject) if prefix != subject}
     narrowest = [subject for subject in major if subject not in wider]
     common = set.intersection(*map(_widened, narrowest))
-    if shared := [prefix for prefix in common if prefix[2]]:  # two large values show as "video/", not as one of them
-        return max(shared, key=lambda subject: (len(subject[2]), not subject[3]))
-    return max(narrowest, key=lambda subject: (loads[subject], not subject[3], subject))
+    # Two large values show as "video/", not as one of them.
+    if shared := [prefix for prefix in common if _key(prefix)]:
+        return max(shared, key=lambda subject: (len(_key(subject)), _is_whole_key(subject)))
+    return max(narrowest, key=lambda subject: (loads[subject], _is_whole_key(subject), subject))
+
+
+def _kind(subject: Subject) -> str:
+    return subject[0]
+
+
+def _key(subject: Subject) -> str:
+    return subject[2]
+
+
+def _is_whole_key(subject: Subject) -> bool:
+    return not subject[3]
 
 
 def _widened(subject: Subject) -> set[Subject]:

@@ -18,10 +18,15 @@ def screen(report: Report, columns: int | None = None, lines: int | None = None)
     """Return the report as text. It has fewer rows if it would otherwise be longer than `lines` of `columns`."""
     text = _text(report, columns)
     for limit in range(len(report["clients"]) - 1, 0, -1):
-        if not (columns and lines) or sum(math.ceil(len(line) / columns) or 1 for line in text.split("\n")) <= lines:
+        if not columns or not lines or _height(text, columns) <= lines:
             break
         text = _text(with_fewer_rows(report, limit, calls_max=max(1, limit // 3)), columns)
     return text
+
+
+def _height(text: str, columns: int) -> int:
+    """Return the lines that `text` takes on a terminal, which wraps the long ones."""
+    return sum(math.ceil(len(line) / columns) or 1 for line in text.split("\n"))
 
 
 def _text(report: Report, columns: int | None) -> output.SafeText:
@@ -124,7 +129,7 @@ def _legend(clients: Sequence[Report]) -> list[str]:
 def _gaps(report: Report) -> list[str]:
     """Return a line for each kind of call that the report lacks."""
     own = f'Only the clients of user "{report["only_user"]}" are shown; an admin sees all.'
-    return [own] * bool(report["only_user"]) + missing_notes(report)
+    return [own, *missing_notes(report)] if report["only_user"] else missing_notes(report)
 
 
 def describe_period(report: Report) -> str:

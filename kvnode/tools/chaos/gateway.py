@@ -52,8 +52,8 @@ def require_free(http_port: int) -> None:
 def running(directory: Path, http_port: int | None, cluster_file: Path | None) -> Iterator[dict[str, str]]:
     """Run a gateway for the cluster in `directory`, and yield Dapr's variables for it. Raises LocalError."""
     saved = directory / statefile.CONFIG_FILE
-    free = configuration.load(saved).gateway
-    http_port = http_port or free.http_port
+    free_ports = configuration.load(saved).gateway
+    http_port = http_port or free_ports.http_port
     command = [sys.executable, "-P", "-m", "kvnode", "gateway", f"--config={saved}", f"--http-port={http_port}"]
     command.append("--ignore-shutdown")  # a job may stop its sidecar, but its next run needs this one
     if cluster_file is not None:
@@ -61,10 +61,10 @@ def running(directory: Path, http_port: int | None, cluster_file: Path | None) -
         options = {"--app-id": given.app_id, "--resources-path": given.resources_path}
         command += [f"{option}={value}" for option, value in options.items() if value]
     with tempfile.NamedTemporaryFile(dir=directory) as log:
-        gateway = Program(command, os.environ, -1, log.fileno(), log.fileno())
+        gateway = Program(command, os.environ, umask=-1, stdout=log.fileno(), stderr=log.fileno())
         try:
             _wait_until_serving(gateway, Path(log.name))
-            yield _variables(http_port, free.grpc_port)
+            yield _variables(http_port, free_ports.grpc_port)
         finally:
             gateway.stop()
 

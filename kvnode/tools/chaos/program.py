@@ -35,6 +35,7 @@ class Program:
         stdin: int | None = None,
     ) -> None:
         """Start the command."""
+        # Closing `_alive` makes the watchdog stop the command. It writes to `_doubt` if the result is then unknown.
         alive_out, self._alive = os.pipe()
         signals_out, self._signals = os.pipe()
         self._doubt, doubt_in = os.pipe()
@@ -65,8 +66,8 @@ class Program:
     def stop(self) -> int | None:
         """Send SIGTERM to the command and then to its descendants, and SIGKILL to those that do not end.
 
-        Return the command's exit code, or None if these signals have ended it, or it has then ended as by Ctrl-C.
-        If SIGTERM has killed a launcher, its child takes its place.
+        Return the command's exit code, or None if that only says that SIGTERM or SIGINT has ended it. If SIGTERM has
+        killed a launcher such as `npm start`, the exit code of its child counts.
         """
         os.close(self._alive)
         code = self._watchdog.wait()

@@ -1,8 +1,8 @@
 """The `kvnode` command line.
 
-`app` defines the command group, `main` and the cluster commands. `reads` and `writes` have the commands on keys. `bulk`
-has export, backup and restore, and `options` has the shared options. Commands import their heavier dependencies only
-when they run, which keeps the `kvnode node` process small.
+`app` defines the command group and `main`. `processes` starts and stops nodes, `reads` and `writes` have the commands
+on keys, and `bulk` has export, backup and restore. `options` has the shared options. Commands import their heavier
+dependencies only when they run, which keeps the `kvnode node` process small.
 """
 
 import sys

@@ -23,8 +23,9 @@ from kvnode.local.plan import DEFAULT_CONFIG, DEFAULT_DATA_DIR
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import addresses, output
 from kvnode.tools.cli.base import command
+from kvnode.tools.cli.change_runner import QUERY, REFUSED, START_S, ChangeRequest, ChangeRunner
 from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
-from kvnode.tools.cli.ring import QUERY, REFUSED, START_S, ChangeRequest, ChangeRunner, change_options
+from kvnode.tools.cli.ring import change_options
 from kvnode.util import shell
 
 if TYPE_CHECKING:
@@ -141,8 +142,10 @@ class ApplyRunner(ChangeRunner):
         self._unchanged_ok = unchanged_ok
         self._allow_other_cluster = allow_other_cluster
         self._tables = store_tables.to_tables(config.stores)
+        """The file's store settings, in the form in which a change sends them."""
         self._fields = store_tables.to_welcome(config.stores)
-        self._shown: Outcome | None = None
+        """The same settings, in the form in which the nodes report them."""
+        self._previewed: Outcome | None = None
         """The changes of store settings that were previewed to the user, or None if the settings stay as they are."""
         self._deferred: list[Change] = []
         """The changes of W and R that wait for the new ring."""
@@ -172,11 +175,15 @@ class ApplyRunner(ChangeRunner):
         planned = self._send_stores(dry_run=True)
         if planned.is_postponed:
             self._warn(["the stores for which the file states no r keep r = 1 until every node is upgraded"])
-        if not planned.changes and not planned.refused:
-            if not self._dry_run:
-                self._update_supervisor(is_final=True)
-            self.run(*new_nodes)
+        if planned.changes or planned.refused:
+            self._apply_with_stores(planned, new_nodes)
             return
+        if not self._dry_run:
+            self._update_supervisor(is_final=True)
+        self.run(*new_nodes)
+
+    def _apply_with_stores(self, planned: Outcome, new_nodes: Sequence[str]) -> None:
+        """Continue `apply` for a file whose store settings differ. `planned` is the result of their dry run."""
         self._extra["store_changes"] = planned.to_json()
         if not self._as_json and planned.changes:
             output.echo(output.paragraphs([change.describe() for change in planned.changes]))
@@ -188,7 +195,7 @@ class ApplyRunner(ChangeRunner):
             output.notice(f"the store settings stay as they are: {planned.refused}")
             self._extra["store_changes"] = []
         else:
-            self._shown = planned
+            self._previewed = planned
             self._warn_of_settings(planned)
         if keeps_ring:
             self._apply_only_stores()
@@ -239,9 +246,9 @@ class ApplyRunner(ChangeRunner):
     def _reject(self, stats: ChangeReply) -> NoReturn:
         if not stats.get("is_unchanged"):
             super()._reject(stats)
-        if self._shown is not None:  # the ring was to change too, and the store settings are still to be applied
+        if self._previewed is not None:  # the ring was to change too, and the store settings are still to be applied
             self._reject_outdated(stats["refused"])
-        text = f"nothing to change: {stats['refused']}{self._exception()}"
+        text = f"nothing to change: {stats['refused']}{self._except_unlisted()}"
         if self._unchanged_ok:
             self._print_result(text, is_unchanged=True)
             sys.exit(0)
@@ -259,9 +266,9 @@ class ApplyRunner(ChangeRunner):
             output.line(text)
 
     def _done(self) -> str:
-        return super()._done() + self._exception()
+        return super()._done() + self._except_unlisted()
 
-    def _exception(self) -> str:
+    def _except_unlisted(self) -> str:
         """Return the clause that qualifies a statement that the ring matches the file."""
         return f", except that it keeps {', '.join(self._unlisted)}" if self._unlisted else ""
 
@@ -336,7 +343,7 @@ class ApplyRunner(ChangeRunner):
             self._deferred = []
             self._apply_stores()
         # The former number of replicas may have capped W and R in the supervisor's copy.
-        self._update_supervisor(is_final=self._shown is not None)
+        self._update_supervisor(is_final=self._previewed is not None)
         super()._print_outcome(begun, ended)
 
     def _apply_only_stores(self) -> None:
@@ -346,9 +353,9 @@ class ApplyRunner(ChangeRunner):
         self._print_result("" if self._dry_run else f"the store settings now match {self._request.node}")
 
     def _begin(self, before: ChangeReply) -> ChangeReply:
-        if self._shown is not None:
+        if self._previewed is not None:
             self._check_ring(before)
-            self._deferred = [change for change in self._shown.changes if self._must_wait(change, before)]
+            self._deferred = [change for change in self._previewed.changes if self._must_wait(change, before)]
             if self._deferred:
                 output.notice("W and R change once the replicas have fallen; if this command ends early, run it again")
             self._apply_stores()
@@ -366,11 +373,11 @@ class ApplyRunner(ChangeRunner):
 
         The command exits instead if the settings would now cause a change that the preview did not show (R155).
         """
-        assert self._shown is not None
-        outcome = self._shown
+        assert self._previewed is not None
+        outcome = self._previewed
         for _ in range(_ATTEMPTS):
             outcome = self._send_stores(dry_run=True)
-            if unseen := [change for change in outcome.changes if change not in self._shown.changes]:
+            if unseen := [change for change in outcome.changes if change not in self._previewed.changes]:
                 self._reject_outdated(f"the file would now also change {unseen[0].describe()}")
             if not outcome.refused:
                 outcome = self._send_stores(dry_run=False, if_epoch=outcome.epoch)

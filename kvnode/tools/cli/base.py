@@ -88,9 +88,18 @@ class Command(click.Command):
         """Configure logging and advice, then run the command."""
         ctx.with_resource(advising(partial(selection.complete_advice, ctx)))
         ctx.with_resource(program_named(f"kvnode {self.name}"))
+        is_server = self._configure_logging(ctx)
+        try:
+            return super().invoke(ctx)
+        finally:
+            if is_server:
+                logs.flush()  # an error message must follow the log
+
+    def _configure_logging(self, ctx: click.Context) -> bool:
+        """Take the logging options out of `ctx`, and apply them. Return whether this process is a server."""
         level = ctx.params.pop("log_level")
         as_json = ctx.params.pop("log_json")
-        if level:
+        if level:  # child processes inherit these variables
             os.environ[logs.LEVEL_VARIABLE] = level
         if as_json:
             os.environ[logs.JSON_VARIABLE] = "1"
@@ -101,11 +110,7 @@ class Command(click.Command):
         level = level or ("info" if process else "warning")
         wrap = partial(wrapped, stream=sys.stderr)
         logs.configure(name or "kvnode", level, as_json=as_json, is_kept=is_kept, is_server=is_server, wrap=wrap)
-        try:
-            return super().invoke(ctx)
-        finally:
-            if is_server:
-                logs.flush()  # an error message must follow the log
+        return is_server
 
 
 command: Callable[..., Callable[[Callable[..., Any]], Command]] = partial(click.command, cls=Command)

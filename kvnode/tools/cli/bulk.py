@@ -40,7 +40,7 @@ _SNAPSHOT_WAIT_S = 60
 _SNAPSHOT_WAIT_S_MAX = 86_400
 
 
-def _at(context: click.Context, option: click.Parameter, text: str | None) -> At | None:
+def _parse_at(context: click.Context, option: click.Parameter, text: str | None) -> At | None:
     if text is None or (time := parse_time_option(context, option, text)) is None:
         return None
     from kvnode.tools.bulk.continuous.choice import At
@@ -51,7 +51,7 @@ def _at(context: click.Context, option: click.Parameter, text: str | None) -> At
 _at_option = click.option(
     "--at",
     metavar="TIME",
-    callback=_at,
+    callback=_parse_at,
     help="Use the last point of the continuous backup at or before this time, such as 2030-12-31T14:05Z, or 20m for 20"
     " minutes ago. Default: the newest point.",
 )
@@ -89,7 +89,7 @@ def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, 
         raise click.UsageError("use either --all or --store, not both")
     notice("an export is not a snapshot: other clients may write while the keys are being read")
     store = "" if every else cluster.store
-    job = exporter.ExportJob(store, prefix, output, cluster.target.cluster, consistency == "strong")
+    job = exporter.ExportJob(store, prefix, output, cluster.target.cluster, is_complete=consistency == "strong")
 
     async def work(kv: Kv) -> exporter.Exported:
         if not every:
@@ -299,8 +299,8 @@ def restore(
     such keys with --delete, and otherwise refuses their lines. A preview names its point, so --only needs no --at.
     """
     from kvnode.tools.bulk.importing import importer
+    from kvnode.tools.bulk.restore.part import Part
     from kvnode.tools.bulk.restore.preview import Window
-    from kvnode.tools.bulk.restore.restore_part import Part
     from kvnode.tools.cli import restoring
 
     names = list(dict.fromkeys(stores))
@@ -328,10 +328,20 @@ def restore(
     if check:
         sys.exit(restoring.check(file, at, as_json=as_json))
     url = selected_url(cluster.address, cluster.config, cluster.data_dir)
-    tried_s = cluster.timeout or (url.options if url else {}).get("timeout", importer.TIMEOUT_S)
-    cluster.default_timeout = tried_s
-    job = importer.ImportJob(file, "default", True, tried_s, "strong", concurrency, False, progress, again=False)
-    keys = Part("", prefix or "", overwrite, into, match)
+    timeout_s = cluster.timeout or (url.options if url else {}).get("timeout", importer.TIMEOUT_S)
+    cluster.default_timeout = timeout_s
+    job = importer.ImportJob(
+        file,
+        store="default",
+        allows_other_stores=True,
+        timeout=timeout_s,
+        consistency="strong",
+        concurrency=concurrency,
+        keep_going=False,
+        progress=progress,
+        again=False,
+    )
+    keys = Part(store="", prefix=prefix or "", overwrite=overwrite, into=into, match=match)
     window = Window(since, until) if since or until else None
     request = restoring.Request(
         cluster, job, names, keys, at, window, selection, may_delete, dry_run, as_lines, as_json

@@ -205,7 +205,7 @@ def chaos(
     if nodes is None and config is None:
         nodes = max(NODES, replication.replicas or 0)
     cluster = LocalCluster(nodes, config=config, replicas=replication.replicas, w=replication.w, r=replication.r)
-    umask = click.get_current_context().obj
+    umask = click.get_current_context().obj  # the one with which this process started
     plan = run.Plan(
         command=program or (sys.executable, "-P", "-m", "kvnode.tools.chaos.workload"),
         seed=secrets.randbelow(10_000) if seed is None else seed,
@@ -221,18 +221,35 @@ def chaos(
         shows_faults=output.is_terminal(sys.stderr),
     )
     if sweep:
-        sys.exit(
-            _sweep(
-                cluster,
-                plan,
-                page,
-                only=only,
-                keep_going=keep_going,
-                allow_real_calls=allow_real_calls,
-                fail_on_anomalies=fail_on_anomalies,
-                as_json=as_json,
-            )
+        code = _sweep(
+            cluster,
+            plan,
+            page,
+            only=only,
+            keep_going=keep_going,
+            allow_real_calls=allow_real_calls,
+            fail_on_anomalies=fail_on_anomalies,
+            as_json=as_json,
         )
+    else:
+        code = _random_faults(
+            cluster, plan, page, allow_unchecked, fail_on_anomalies=fail_on_anomalies, as_json=as_json
+        )
+    sys.exit(code)
+
+
+def _random_faults(
+    cluster: LocalCluster,
+    plan: Plan,
+    page: Path,
+    allow_unchecked: Sequence[str],
+    *,
+    fail_on_anomalies: bool,
+    as_json: bool,
+) -> int:
+    """Run the program under random faults, report the run, and return the exit code."""
+    from kvnode.tools.chaos import run
+
     interrupted = threading.Event()
     with suppress(_NothingToReportError), ExitStack() as stack:
         file = stack.enter_context(destination.writing(page, "chaos"))  # a bad path fails before the run
@@ -243,17 +260,17 @@ def chaos(
         if not outcome.has_calls:
             raise _NothingToReportError
         file.write(outcome.report._page(seed=plan.seed, command=_command_with(plan.seed)).encode())
-    _show(outcome, plan, page, code, problem, as_json=as_json)
-    sys.exit(code)
+    _show_outcome(outcome, plan, page, code, problem, as_json=as_json)
+    return code
 
 
-def _show(outcome: Outcome, plan: Plan, page: Path, code: int, problem: str, *, as_json: bool) -> None:
+def _show_outcome(outcome: Outcome, plan: Plan, page: Path, code: int, problem: str, *, as_json: bool) -> None:
     from kvnode.testing.history.reporting import injection_report
 
     if as_json:
         output.echo(output.as_json(_as_json(outcome, plan.seed, page, code, problem)))
     elif outcome.has_calls:
-        _print(outcome.report, is_clean=not code, err=destination.is_stdout(page))
+        _print_report(outcome.report, is_clean=not code, err=destination.is_stdout(page))
     if outcome.has_calls:
         output.notice(f"wrote the report to {page}; --seed {plan.seed} repeats these faults")
     if outcome.has_calls and not any(each.error for each in outcome.call_faults()):
@@ -262,12 +279,13 @@ def _show(outcome: Outcome, plan: Plan, page: Path, code: int, problem: str, *, 
         )
         output.notice(f"no call failed, so the run did not test the program's error handling: {remedy}")
     if as_json and outcome.untested:  # the printed report has this message
-        _notice(injection_report.untested(outcome.untested))
+        _notice_sentence(injection_report.untested(outcome.untested))
     if problem:
-        _notice(problem)
+        _notice_sentence(problem)
 
 
-def _notice(message: str) -> None:
+def _notice_sentence(message: str) -> None:
+    """Print a sentence of the report in the style of a notice, without its capital and its period."""
     output.notice(message[0].lower() + message[1:].removesuffix("."))
 
 
@@ -308,10 +326,11 @@ def _sweep(
     as_json: bool,
 ) -> int:
     """Run a sweep, report it, and return the exit code."""
-    from kvnode.tools.chaos.sweep.command import carry_out, show
+    from kvnode.tools.chaos.sweep.driver import carry_out
     from kvnode.tools.chaos.sweep.page import document
     from kvnode.tools.chaos.sweep.report import Report, program_name
     from kvnode.tools.chaos.sweep.runner import started
+    from kvnode.tools.chaos.sweep.terminal import show
 
     output.notice("a sweep runs the program many times, and only the temporary cluster is reset; other effects repeat")
     report = Report(program_name(plan.command), _command_for_run)
@@ -443,7 +462,7 @@ def _as_json(outcome: Outcome, seed: int, page: Path, code: int, problem: str) -
     return run | outcome.report._as_json()
 
 
-def _print(report: HistoryReport, *, is_clean: bool, err: bool) -> None:
+def _print_report(report: HistoryReport, *, is_clean: bool, err: bool) -> None:
     from kvnode.testing.history.checking.costs import HEADINGS
 
     if err or not output.is_terminal(sys.stdout):

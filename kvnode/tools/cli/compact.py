@@ -12,9 +12,10 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
+from kvclient.wire.admin_replies import CompactionReply
 from kvclient.wire.client_messages import COMPACT_ALL, COMPACT_ROWS
 from kvnode.tools.admin import output, target
 from kvnode.tools.cli.base import command
@@ -30,7 +31,11 @@ _OTHER_NODES = (
     " run the command again"
 )
 
-Stats = dict[str, Any]
+_ONLY_REPORT = 0
+"""The phase to request for a node's progress, without starting anything."""
+
+NodeResult = dict[str, Any]
+"""One node's entry in `--json`: its name with its sizes and any `leftover` values, or with an `error`."""
 
 
 @command(short_help="Erase deleted and expired values now, and free their space.")
@@ -50,7 +55,7 @@ def compact(cluster: ClusterOptions, as_json: bool) -> None:
     To free space, nodes also compact by themselves once a third of their files is garbage, or when their disk is full.
     """
     started = time.monotonic()
-    nodes, problems = asyncio.run(_compact(cluster.target, only_given=bool(cluster.address)))
+    nodes, problems = asyncio.run(_compact(cluster.target, only_selected=bool(cluster.address)))
     seconds = round(time.monotonic() - started, 1)
     if as_json:
         output.echo(
@@ -61,7 +66,7 @@ def compact(cluster: ClusterOptions, as_json: bool) -> None:
     sys.exit(1 if problems else 0)
 
 
-def _summary(nodes: list[Stats], problems: list[str], seconds: float) -> str:
+def _summary(nodes: list[NodeResult], problems: list[str], seconds: float) -> str:
     names = ("bytes_before", "bytes", "freed_bytes", "live_bytes")
     rows = [
         [node["node"], *("-" if node.get(name) is None else output.size(node[name]) for name in names)]
@@ -71,23 +76,37 @@ def _summary(nodes: list[Stats], problems: list[str], seconds: float) -> str:
     return "\n".join([output.table(HEADERS, rows), *problems, f"{freed} freed in {seconds} s"])
 
 
-async def _compact(found: target.Target, *, only_given: bool) -> tuple[list[Stats], list[str]]:
-    """Run the three phases. Return the result of each compacted node, and the reasons why values may remain."""
-    listed = await _members(found)
-    members = listed or found  # each node's error is reported below
-    prepared = await _run_on(members, COMPACT_ROWS, "finish deletes", one_at_a_time=False)
-    unprepared = _problems(prepared)
-    if not unprepared and any(map(has_failed, await repair_nodes(members, store=""))):
-        unprepared = ["a replica may have missed a delete, because the repair failed; `kvnode repair` has the details"]
-    # Even then, the nodes free what they can. SQLite stores no writes during its last step, so a majority stays free.
-    takes_turns = any(node.get("engine") == "sqlite" for node in prepared)
-    nodes = await _run_on(found if only_given else members, COMPACT_ALL, "compact", one_at_a_time=takes_turns)
-    if problems := _problems(nodes) or unprepared:
-        return nodes, problems
+async def _compact(selected: target.Target, *, only_selected: bool) -> tuple[list[NodeResult], list[str]]:
+    """Run the three phases. Return the result of each compacted node, and the reasons why values may remain.
+
+    The first two phases involve the whole cluster. With `only_selected`, the third leaves out the other nodes.
+    """
+    members_before = await _members(selected)
+    everyone = members_before or selected  # if no node has replied, the phases report each node's error
+
+    with_tombstones = await _run_phase(everyone, COMPACT_ROWS, "finish deletes", one_at_a_time=False)
+    early_problems = _problems(with_tombstones) or await _repair(everyone)
+
+    # Despite such problems, the nodes free what they can.
+    # SQLite stores no writes during its last step, so its nodes take turns, and a majority stays free.
+    has_sqlite = any(node.get("engine") == "sqlite" for node in with_tombstones)
+    rewriting = selected if only_selected else everyone
+    compacted = await _run_phase(rewriting, COMPACT_ALL, "compact", one_at_a_time=has_sqlite)
+    if problems := _problems(compacted) or early_problems:
+        return compacted, problems
+
     # A node that has joined meanwhile may have been sent a value whose delete had not been repaired yet.
-    listed_now = await _members(members)
-    is_covered = listed is not None and listed_now is not None and set(listed_now.names) == set(listed.names)
-    return nodes, [] if is_covered else [_OTHER_NODES]
+    members_after = await _members(everyone)
+    if members_before is None or members_after is None or set(members_after.names) != set(members_before.names):
+        return compacted, [_OTHER_NODES]
+    return compacted, []
+
+
+async def _repair(nodes: target.Target) -> list[str]:
+    """Repair all stores, and return the problem if that has failed."""
+    if any(map(has_failed, await repair_nodes(nodes, store=""))):
+        return ["a replica may have missed a delete, because the repair failed; `kvnode repair` has the details"]
+    return []
 
 
 async def _members(found: target.Target) -> target.Target | None:
@@ -103,67 +122,81 @@ async def _members(found: target.Target) -> target.Target | None:
     return replace(found, names=table.names, addresses=addresses)
 
 
-def _problems(nodes: list[Stats]) -> list[str]:
-    return [
-        f"{node['node']} was not compacted: {node['error']}"
-        if "error" in node
-        else f"{node['node']} may still hold deleted values: {node['leftover']}"
-        for node in nodes
-        if "error" in node or node["leftover"]
-    ]
+def _problems(nodes: list[NodeResult]) -> list[str]:
+    problems = []
+    for node in nodes:
+        if "error" in node:
+            problems.append(f"{node['node']} was not compacted: {node['error']}")
+        elif node["leftover"]:
+            problems.append(f"{node['node']} may still hold deleted values: {node['leftover']}")
+    return problems
 
 
-async def _run_on(found: target.Target, begin: int, label: str, *, one_at_a_time: bool) -> list[Stats]:
-    done = [0.0] * len(found.addresses)
-    turns = asyncio.Semaphore(1 if one_at_a_time else len(done))
+async def _run_phase(nodes: target.Target, phase: int, title: str, *, one_at_a_time: bool) -> list[NodeResult]:
+    """Run `phase`, which is `COMPACT_ROWS` or `COMPACT_ALL`, on all `nodes`, and show a progress bar."""
+    runs = [_NodeRun(name, address, nodes.cluster) for name, address in zip(nodes.names, nodes.addresses, strict=True)]
+    turns = asyncio.Semaphore(1 if one_at_a_time else len(runs))
 
-    async def in_turn(at: int) -> Stats:
+    async def in_turn(run: _NodeRun) -> NodeResult:
         async with turns:
-            return await _run_on_node(found, at, begin, done)
+            return await run.complete(phase)
 
-    with output.progress(label, 100) as advance:
-        nodes = asyncio.gather(*map(in_turn, range(len(done))))
-        while not nodes.done():
-            await asyncio.wait([nodes], timeout=POLL_S)
-            running = ", ".join(name for name, part in zip(found.names, done, strict=True) if part < 1)
-            advance(round(100 * sum(done) / len(done)), running)
-    return nodes.result()
+    with output.progress(title, 100) as advance:
+        results = asyncio.gather(*map(in_turn, runs))
+        while not results.done():
+            await asyncio.wait([results], timeout=POLL_S)
+            unfinished = ", ".join(run.name for run in runs if run.progress < 1)
+            advance(round(100 * sum(run.progress for run in runs) / len(runs)), unfinished)
+    return results.result()
 
 
-async def _run_on_node(found: target.Target, at: int, begin: int, done: list[float]) -> Stats:
-    """Run the phase `begin` on the node at index `at` in the cluster `found`, and return the sizes or an error.
+@dataclass
+class _NodeRun:
+    """One phase on one node."""
 
-    Meanwhile, the function stores the node's progress, from 0 to 1, in `done[at]`.
-    """
-    from kvnode.tools.admin import probe
+    name: str
+    address: tuple[str, int]
+    cluster: str
+    progress: float = 0.0
+    """From 0 to 1. It is 1 only once the run has ended."""
 
-    name = found.names[at]
-    host, port = found.addresses[at]
-    failures = 0
-    try:
-        first = stats = await probe.compact(host, port, found.cluster, begin)
-        while stats["running"]:
-            done[at] = min(0.99, max(done[at], stats["done"]))
+    async def complete(self, phase: int) -> NodeResult:
+        """Start the phase, wait for its end, and return the node's sizes or an error."""
+        from kvnode.tools.admin import probe
+
+        try:
+            before = await probe.compact(*self.address, self.cluster, phase)
+            after = await self._poll_until_ended(before)
+        except probe.ProbeError as error:
+            return {"node": self.name, "error": str(error)}
+        finally:
+            self.progress = 1.0
+        if phase == COMPACT_ALL and (after["problem"] or after["runs"] <= before["runs"]):
+            reason = after["problem"] or "the node restarted meanwhile; run the command again"
+            return {"node": self.name, "error": reason}
+        return {
+            "node": self.name,
+            "engine": after["engine"],
+            "bytes_before": before["bytes"],
+            "bytes": after["bytes"],
+            "live_bytes": after["live_bytes"],
+            "freed_bytes": max(0, before["bytes"] - after["bytes"]),
+            "leftover": after["leftover"] if phase == COMPACT_ALL else after["leftover_in_rows"],
+        }
+
+    async def _poll_until_ended(self, reply: CompactionReply) -> CompactionReply:
+        """Return the node's first reply that is not `running`. Raises ProbeError if it stays silent."""
+        from kvnode.tools.admin import probe
+
+        failed_polls = 0
+        while reply["running"]:
+            self.progress = min(0.99, max(self.progress, reply["done"]))
             await asyncio.sleep(POLL_S)
             try:
-                stats = await probe.compact(host, port, found.cluster, 0)
-                failures = 0
+                reply = await probe.compact(*self.address, self.cluster, _ONLY_REPORT)
+                failed_polls = 0
             except probe.ProbeError:
-                failures += 1
-                if failures > _FAILED_POLLS_MAX:
+                failed_polls += 1
+                if failed_polls > _FAILED_POLLS_MAX:
                     raise
-    except probe.ProbeError as error:
-        return {"node": name, "error": str(error)}
-    finally:
-        done[at] = 1.0
-    if begin == COMPACT_ALL and (stats["problem"] or stats["runs"] <= first["runs"]):
-        return {"node": name, "error": stats["problem"] or "the node restarted meanwhile; run the command again"}
-    return {
-        "node": name,
-        "engine": stats["engine"],
-        "bytes_before": first["bytes"],
-        "bytes": stats["bytes"],
-        "live_bytes": stats["live_bytes"],
-        "freed_bytes": max(0, first["bytes"] - stats["bytes"]),
-        "leftover": stats["leftover"] if begin == COMPACT_ALL else stats["leftover_in_rows"],
-    }
+        return reply

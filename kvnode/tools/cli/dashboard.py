@@ -23,8 +23,8 @@ from kvnode.local import statefile
 from kvnode.tools.admin import diagnosis, probe, store_summary, survival, top
 from kvnode.tools.admin.replica_versions import observe
 from kvnode.tools.admin.top import Rename
-from kvnode.tools.cli import explain, status
-from kvnode.tools.cli.status import Stats
+from kvnode.tools.cli import explain, status_table
+from kvnode.tools.cli.status_report import Stats, with_role
 
 FAULTS = ("kill", "restart", "pause", "resume", "cut", "heal")
 FAULT_TIMEOUT_S = 8.0
@@ -97,15 +97,15 @@ class DashboardBackend:
             **await asyncio.to_thread(_diagnose, table, statuses, is_local=state is not None),
             "ring": table and {"epoch": table.epoch, "partitions": table.partitions, "arcs": _arcs(table)},
             "nodes": [
-                {name: status.with_role(node, roles).get(name) for name in _NODE_FIELDS}
+                {name: with_role(node, roles).get(name) for name in _NODE_FIELDS}
                 | {"degraded": causes.get(node["node"], ""), "zone": table.zones.get(node["node"], "") if table else ""}
                 for node in statuses
             ],
             "epoch": max((node.get("epoch", 0) for node in statuses), default=0),
             "healing": [
                 *change,
-                *(line for node in statuses for line in status.hint_lines(node)),
-                *status.status_notes(statuses),
+                *(line for node in statuses for line in status_table.hint_lines(node)),
+                *status_table.status_notes(statuses),
             ],
             "tombstones": sum(node.get("tombstones", {}).get("count") or 0 for node in statuses),
             "has_faults": self._allows_faults(state) and bool(self._is_admin),

@@ -1,6 +1,7 @@
 """Format the output of `kvnode explain`: each replica's version of a key, and what a read would return.
 
-The data comes from `Store.explain`. Ballots are abbreviated as b1, b2 and so on, oldest first.
+The data comes from `Store.explain`. Ballots are abbreviated as b1, b2 and so on, oldest first. A *copy* is the part
+of a replica's report that describes one value. It has the start of that value in "begins", unless it is a tombstone.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from kvnode.tools.admin.replica_versions import BALLOT, ReplicaVersions, ballot_
 from kvnode.util.sanitize import sanitize_line
 
 HEADERS = ("replica", "state", "version", "value")
-_VERSION = re.compile(r"(no strong change|\S+) \+ (\d+)\.\d+@.*")
+_EVENTUAL_VERSION = re.compile(r"(no strong change|\S+) \+ (\d+)\.\d+@.*")
+"""Matches the version of an eventual write. The first group is the ballot on which it is based."""
 _ESCAPED_BYTE = re.compile(r"\\x[0-9a-f]{2}|\\u00[0189][0-9a-f]")
 """Matches a byte that is not UTF-8, or a control character, after escaping."""
 _ESCAPED_BYTES_MAX = 4
@@ -50,18 +52,20 @@ def build_parts(stats: Stats, versions: ReplicaVersions | None = None) -> Parts:
     names = _BallotNames(stats)
     first, *others = (replica["node"] for replica in stats["replicas"])
     is_strong = stats["default_read"] is None
-    read = f"get (strong): {_strong(stats, names)}" if is_strong else _eventual(stats, "default_read", versions)
-    details = list(_operations(stats, versions))
+    read = (
+        f"get (strong): {_strong_read(stats, names)}" if is_strong else _eventual_read(stats, "default_read", versions)
+    )
+    details = list(_crdt_lines(stats, versions))
     if any(replica.get("accepted") or replica.get("committed") for replica in stats["replicas"]):
-        details += [*_paxos(stats, names), *names.legend()]
-        details += [] if is_strong else [f"get --consistency strong: {_strong(stats, names)}"]
+        details += [*_paxos_lines(stats, names), *names.legend()]
+        details += [] if is_strong else [f"get --consistency strong: {_strong_read(stats, names)}"]
     if "eventual_read" in stats:
-        details.append(_eventual(stats, "eventual_read", versions))
+        details.append(_eventual_read(stats, "eventual_read", versions))
     return Parts(
         f"key {sanitize_line(as_json(stats['key']))} of store {stats['store']!r} is in partition {stats['partition']}:"
         f" {', '.join([f'{first} (primary)', *others])}",
         [_row(replica, versions) for replica in stats["replicas"]],
-        [_agreement(stats, versions), *_transactions(stats), read],
+        [_agreement(stats, versions), *_transaction_lines(stats), read],
         details,
     )
 
@@ -95,7 +99,7 @@ def _ballots_in(stats: Stats) -> Iterator[str]:
         yield replica.get("promised") or ""
         for what in ("accepted", "committed"):
             yield (replica.get(what) or {}).get("ballot", "")
-        based = _VERSION.fullmatch((replica.get("overlay") or {}).get("version", ""))
+        based = _EVENTUAL_VERSION.fullmatch((replica.get("overlay") or {}).get("version", ""))
         yield based[1] if based else ""
 
 
@@ -129,14 +133,14 @@ def _has_expired(copy: Stats) -> bool:
     return "expires_ms" in copy and bool(copy["expires_ms"] <= time.time() * 1000)
 
 
-def _result(copy: Stats | None) -> str:
+def _read_result(copy: Stats | None) -> str:
     """Describe what a read of `copy` returns."""
     if copy is None or "begins" not in copy or _has_expired(copy):
         return "nothing"
     return _excerpt(copy["begins"] or copy["value"])
 
 
-def _paxos(stats: Stats, names: _BallotNames) -> Iterator[str]:
+def _paxos_lines(stats: Stats, names: _BallotNames) -> Iterator[str]:
     """Yield a line for each group of replicas with the same Paxos state."""
     alike: dict[str, list[str]] = {}
     for replica in stats["replicas"]:
@@ -146,7 +150,7 @@ def _paxos(stats: Stats, names: _BallotNames) -> Iterator[str]:
             for what in ("committed", "accepted")
             if (copy := replica.get(what))
         ]
-        if based := _VERSION.fullmatch((replica.get("overlay") or {}).get("version", "")):
+        if based := _EVENTUAL_VERSION.fullmatch((replica.get("overlay") or {}).get("version", "")):
             parts.append(f"an eventual write based on {names.shorten(based[1])}")
         if replica.get("promised", "-") != "-":
             parts.append(f"promised {names.shorten(replica['promised'])}")
@@ -156,7 +160,7 @@ def _paxos(stats: Stats, names: _BallotNames) -> Iterator[str]:
         yield f"Paxos on {', '.join(nodes)}: {text}"
 
 
-def _operations(stats: Stats, versions: ReplicaVersions) -> Iterator[str]:
+def _crdt_lines(stats: Stats, versions: ReplicaVersions) -> Iterator[str]:
     """Yield the lines of `kvnode explain` for a CRDT value, or nothing for other values.
 
     One line for each replica counts the operations that it holds. The last line shows the merged value.
@@ -175,7 +179,7 @@ def _operations(stats: Stats, versions: ReplicaVersions) -> Iterator[str]:
     yield f"merging the connected replicas would give {_value(together)}"
 
 
-def _transactions(stats: Stats) -> Iterator[str]:
+def _transaction_lines(stats: Stats) -> Iterator[str]:
     if held := stats.get("held_by"):
         what = "check only" if held["only_checks"] else "write"
         yield (
@@ -203,7 +207,7 @@ def _agreement(stats: Stats, versions: ReplicaVersions) -> str:
     return f"{', '.join(down)} did not reply{others}"
 
 
-def _eventual(stats: Stats, field: str, versions: ReplicaVersions) -> str:
+def _eventual_read(stats: Stats, field: str, versions: ReplicaVersions) -> str:
     """Describe the results of the read in `field`: the newest among its coordinator and any R - 1 others."""
     r = stats[field]["r"]
     reached = stats[field]["replicas"]
@@ -214,16 +218,18 @@ def _eventual(stats: Stats, field: str, versions: ReplicaVersions) -> str:
     consulted = [replicas.get(node, {}) for node in reached]  # a joining node has no row
     copies = [replica.get("shows") for replica in consulted]
     if r == 1:
-        return f"{read} asks {reached[0]}, and returns {_result(copies[0])}"
+        return f"{read} asks {reached[0]}, and returns {_read_result(copies[0])}"
     if any(map(operations, copies)) and stats["differ"]:
         return f"{read} merges the operations of {reached[0]} and the first of the others to reply"
-    oldest = max(versions.version(copies[0]), sorted(map(versions.version, copies))[r - 1])
+    # At worst, the read hears from its coordinator and from the R - 1 others that are furthest behind.
+    ascending = sorted(map(versions.version, copies))
+    oldest = max(versions.version(copies[0]), ascending[r - 1])
     copies += [replica["accepted"] for replica in consulted if replica.get("accepted")]  # the read may decide them
-    results = dict.fromkeys(_result(copy) for copy in copies if versions.version(copy) >= oldest)
+    results = dict.fromkeys(_read_result(copy) for copy in copies if versions.version(copy) >= oldest)
     doubt = ", depending on which replicas reply first" if len(results) > 1 else ""
     return f"{read} returns {' or '.join(results)}{doubt}"
 
 
-def _strong(stats: Stats, names: _BallotNames) -> str:
+def _strong_read(stats: Stats, names: _BallotNames) -> str:
     by = stats.get("strong_read_by")
     return f"{f'{by} ' if by else ''}{names.shorten(stats['strong_read'])}"

@@ -24,13 +24,13 @@ _NOT_WITH_FOLLOW = ("wait_s", "require_snapshot", "as_json")
 _NOT_WITH_FROM = ("follow", "pace", "wait_s", "require_snapshot", *_NEEDING_FOLLOW)
 
 
-def _every(context: click.Context, option: click.Parameter, every_s: float) -> float:
+def _checked_every(context: click.Context, option: click.Parameter, every_s: float) -> float:
     if not 1 <= every_s <= _DAY_S:
         raise click.BadParameter(f"the interval must be from 1s to 1d, not {every_s:g} seconds")
     return every_s
 
 
-def _keep(context: click.Context, option: click.Parameter, text: str | None) -> float | None:
+def _checked_keep(context: click.Context, option: click.Parameter, text: str | None) -> float | None:
     if text is None:
         return None
     keep_s = float(Duration().convert(text, option, context))
@@ -41,7 +41,7 @@ def _keep(context: click.Context, option: click.Parameter, text: str | None) -> 
     return keep_s
 
 
-def _stores(context: click.Context, option: click.Parameter, names: Sequence[str]) -> list[str]:
+def _checked_stores(context: click.Context, option: click.Parameter, names: Sequence[str]) -> list[str]:
     for name in names:
         store_prefix(name)
     return sorted(set(names))
@@ -56,14 +56,14 @@ def follow_options(command: Callable[..., None]) -> Callable[..., None]:
             "every_s",
             type=Duration(),
             default=EVERY_S,
-            callback=_every,
+            callback=_checked_every,
             help=f"With --follow, the time between points, from 1s. Default: {EVERY_S:.0f}s.",
         ),
         click.option(
             "--keep",
             "keep_s",
             metavar="DURATION",
-            callback=_keep,
+            callback=_checked_keep,
             help="With --follow, how much time the points cover, such as 35d; older points are erased. Default: what"
             " FILE remembers, at first 7d.",
         ),
@@ -72,7 +72,7 @@ def follow_options(command: Callable[..., None]) -> Callable[..., None]:
             "stores",
             metavar="NAME",
             multiple=True,
-            callback=_stores,
+            callback=_checked_stores,
             help="Save only this store; may be repeated. Default: all stores, or with --follow, what FILE remembers.",
         ),
         click.option("--all", "all_stores", is_flag=True, help="With --follow, keep all stores again."),

@@ -19,7 +19,6 @@ from kvnode.tools.admin.top_screen import describe_period, format_rate, missing_
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
 from kvnode.tools.cli.period import note_widening, period_options, span_of
-from kvnode.tools.cli.status import fetch_status
 
 
 @command(short_help="Show the most requested keys and prefixes.")
@@ -77,6 +76,7 @@ def format_period(report: Report) -> str:
 
 def _show_last_seconds(cluster: ClusterOptions, limit: int, *, as_json: bool) -> None:
     from kvnode.tools.admin.probe import ProbeError
+    from kvnode.tools.cli.status_query import fetch_status
 
     nodes = asyncio.run(fetch_status(cluster.target)).nodes
     missing = {node["node"]: node["error"] for node in nodes if "hot" not in node}

@@ -214,13 +214,21 @@ def import_(
             "--expiry-column and --data-column name the same column; to store the expiry in the value too, name it with"
             " --value-column"
         )
-    tried_s = cluster.timeout or cluster.target.options.get("timeout", importer.TIMEOUT_S)
-    others = click.get_current_context().get_parameter_source("store") is not ParameterSource.COMMANDLINE
+    timeout_s = cluster.timeout or cluster.target.options.get("timeout", importer.TIMEOUT_S)
+    is_store_given = click.get_current_context().get_parameter_source("store") is ParameterSource.COMMANDLINE
     columns = tables.Columns(
-        tuple(dict.fromkeys(key_column)), value_column, not no_header, quoting, expiry_column, delimiter, data_column
+        keys=tuple(dict.fromkeys(key_column)),
+        values=value_column,
+        has_header=not no_header,
+        quoting=quoting,
+        expiry=expiry_column,
+        delimiter=delimiter,
+        data=data_column,
     )
     choices["reading"] = formats.ReadOptions(format_, encoding, kind, columns, match, convert, serializer)
-    job = importer.ImportJob(file=file, store=cluster.store, allows_other_stores=others, timeout=tried_s, **choices)
+    job = importer.ImportJob(
+        file=file, store=cluster.store, allows_other_stores=not is_store_given, timeout=timeout_s, **choices
+    )
     report = importer.run_import(job, cluster.target)
     stats = {**report.stats(), "repeated": report.repeated, "doubts": report.gaps + report.doubts}
     echo(to_json(stats) if as_json else report.conclude())

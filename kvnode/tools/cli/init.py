@@ -117,18 +117,7 @@ def init(
     existing = None if zones or hosts is not None else plan.last_served(folder / plan.DEFAULT_DATA_DIR)
     if existing is not None:  # otherwise the file would pin the defaults of an earlier release
         existing = plan.with_new_defaults(folder / plan.DEFAULT_DATA_DIR, existing)
-    enough = max(plan.NODES_DEFAULT, replication.replicas or 0)  # at least one node per replica, even with few cores
-    # Data directories are named after nodes, so the options that release 0.5 accepted must keep their names.
-    names_by_host = nodes is not None and (nodes == plan.AUTO or nodes >= plan.NODES_DEFAULT) and not replication.given
-    if zones or hosts is not None or names_by_host:
-        zones = zones or [(host.strip(), host.strip()) for host in (hosts or LOCAL_HOST).split(",")]
-        per_host = nodes or max(-(-enough // len(zones)), plan.cores())
-        config = replace(plan.default(per_host * len(zones)), nodes=tuple(_on_hosts(zones, per_host)))
-        where = f"{per_host} on each host."
-    else:
-        count = max(enough, plan.cores()) if nodes == plan.AUTO else nodes or enough
-        config = plan.default(count)
-        where = _LOCAL
+    config, where = _new_cluster(hosts, zones, nodes, replication)
     if existing is not None:
         least = len(config.nodes) if nodes == plan.AUTO else replication.replicas or 0
         config = _based_on(existing, config, nodes or max(least, len(existing.nodes)))
@@ -144,6 +133,23 @@ def init(
         else _comparison(file, config, existing)
     )
     output.echo(report, err=destination.is_stdout(file))
+
+
+def _new_cluster(
+    hosts: str | None, zones: list[tuple[str, str]], nodes: int | None, replication: Replication
+) -> tuple[Config, str]:
+    """Return the cluster that the options describe in an empty folder, and the words that say where it runs."""
+    nodes_min = max(plan.NODES_DEFAULT, replication.replicas or 0)  # one node per replica, even with few cores
+    # Data directories are named after nodes, so the options that release 0.5 accepted must keep their names.
+    names_by_host = nodes is not None and (nodes == plan.AUTO or nodes >= plan.NODES_DEFAULT) and not replication.given
+    if not zones and hosts is None and not names_by_host:
+        count = max(nodes_min, plan.cores()) if nodes == plan.AUTO else nodes or nodes_min
+        return plan.default(count), _LOCAL
+    # Without --zone, each host is a zone of its own.
+    host_zones = zones or [(host.strip(), host.strip()) for host in (hosts or LOCAL_HOST).split(",")]
+    per_host = nodes or max(-(-nodes_min // len(host_zones)), plan.cores())
+    config = replace(plan.default(per_host * len(host_zones)), nodes=tuple(_on_hosts(host_zones, per_host)))
+    return config, f"{per_host} on each host."
 
 
 def _based_on(existing: Config, new: Config, count: int) -> Config:
@@ -206,13 +212,14 @@ def _next_steps(file: Path, config: Config) -> str:
     described = f"{file} describes {output.counted(len(config.nodes), 'node')} on"
     if hosts == 1:
         return f"{described} this machine; start the cluster with {shell.command('up', '--config', file)}"
-    few = f"\nwith {hosts} hosts, some keys have two of their {copies} replicas on one host; use {copies} hosts"
     zones = len({node.zone for node in config.nodes})
-    if hosts >= copies > zones:
-        few = f"\nthe loss of a zone can stop the cluster; use {copies} zones to survive that"
+    warning = ""
+    if hosts < copies:
+        warning = f"\nwith {hosts} hosts, some keys have two of their {copies} replicas on one host; use {copies} hosts"
+    elif zones < copies:
+        warning = f"\nthe loss of a zone can stop the cluster; use {copies} zones to survive that"
     return (
         f"{described} {hosts} hosts. Create certificates with {shell.command('certs', '--config', file)}, copy them and"
         f" {file} to each host, and have an init system run each node, as in"
-        f" {shell.command('node', first, '--config', file)}"
-        f"{few if zones < copies or hosts < copies else ''}"
+        f" {shell.command('node', first, '--config', file)}{warning}"
     )

@@ -1,6 +1,7 @@
 """`kvnode lock`: run a command while holding a distributed lock, like `flock` on a single machine.
 
-This process holds the lease. `lock_watchdog` runs the command, and ends its process tree before the lease expires.
+This process holds the lease. `kvnode.tools.admin.watchdog` runs the command in a process of its own, and ends the
+command's process tree before the lease expires.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ TOKEN_VARIABLE: Final = "KVNODE_LOCK_TOKEN"
 HELD_VARIABLE: Final = "KVNODE_LOCKS_HELD"
 """Environment variable that lists the locks held by enclosing `kvnode lock` commands, separated by spaces.
 
-Each entry is a short hash that identifies one acquisition (see `_describe`).
+Each entry is a short hash that identifies one acquisition (see `_acquisition_id`).
 """
 
 
@@ -95,19 +96,20 @@ def lock(
         signals = _Signals()
         try:
             async with store.lock(name, ttl=ttl, wait=wait, value=holder) as lease:
-                held = " ".join((*enclosing, _describe(store, name, lease.token, holder)))
+                held = " ".join((*enclosing, _acquisition_id(store, name, lease.token, holder)))
                 environment = {**os.environ, TOKEN_VARIABLE: str(lease.token), HELD_VARIABLE: held}
-                return await _run(command, environment, umask, lease, ttl, signals)
+                return await _run_under_watchdog(command, environment, umask, lease, ttl, signals)
         except asyncio.CancelledError:
             return 128 + signals.received
         except LockLost:  # the command has ended before a renewal could find that out
             output.notice(f"the lock {name!r:.80} was lost while {command[0]} ran, so another holder may have run too")
             return LOST
 
-    sys.exit(cluster.use(work, writes=True, wait_s=wait if wait is None or wait > 0 else 0))
+    connect_wait_s = wait if wait is None or wait > 0 else 0
+    sys.exit(cluster.use(work, writes=True, wait_s=connect_wait_s))
 
 
-def _describe(store: Store, name: str, token: object, holder: object) -> str:
+def _acquisition_id(store: Store, name: str, token: object, holder: object) -> str:
     """Return a short hash that identifies one acquisition of a lock."""
     return sha256(json.dumps([store.name, name, token, holder]).encode()).hexdigest()[:16]
 
@@ -122,7 +124,10 @@ async def _check_not_nested(store: Store, name: str, enclosing: list[str]) -> No
     except KvError:  # `Store.lock` reports the error, or outwaits it
         return
     record = item.value if item is not None and item.is_json else None
-    if isinstance(record, dict) and _describe(store, name, record.get("token"), record.get("holder")) in enclosing:
+    if (
+        isinstance(record, dict)
+        and _acquisition_id(store, name, record.get("token"), record.get("holder")) in enclosing
+    ):
         raise InvalidRequest(
             f"the lock {name!r:.80} is held by the `kvnode lock` that runs this command, so waiting for it would"
             " deadlock: locks are not reentrant, so remove the inner `kvnode lock`"
@@ -140,7 +145,9 @@ class _Signals:
         from kvnode.tools.admin.watchdog import FORWARDED
 
         self.received = 0
+        """The number of the last signal, or 0."""
         self.pipe: int | None = None
+        """The pipe to the watchdog, once that runs."""
         self._task = asyncio.current_task()
         loop = asyncio.get_running_loop()
         for number in FORWARDED:
@@ -155,7 +162,7 @@ class _Signals:
             self._task.cancel()
 
 
-async def _run(
+async def _run_under_watchdog(
     command: tuple[str, ...],
     environment: dict[str, str],
     umask: int | None,

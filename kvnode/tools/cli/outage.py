@@ -14,7 +14,7 @@ PAUSE_S: Final = 0.5
 
 async def watch_through_outages(store: Store, key: str) -> AsyncIterator[Item | None]:
     """Like `Store.watch`, but report an outage on stderr and resume after it, without repeating the last state."""
-    last: list[Item | None] = []
+    last: list[Item | None] = []  # empty at first, because None is a state too
     is_interrupted = False
     while True:
         try:

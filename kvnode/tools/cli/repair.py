@@ -27,7 +27,11 @@ _FAILED_POLLS_MAX = 20
 """Number of consecutive failed polls after which a node is reported as failed."""
 HEADERS = ("node", "compared with", "not compared with", "ranges", "differing", "records sent", "repaired")
 
+_ONLY_REPORT, _BEGIN = 0, 1
+"""What a request asks of a node: only its progress, or to begin a repair first."""
+
 Stats = dict[str, Any]
+"""A node's reply with its name, or its name and an `error`."""
 
 
 @command(short_help="Compare all replicas now and repair differences.")
@@ -91,11 +95,12 @@ def has_failed(stats: Stats) -> bool:
 async def repair_nodes(found: target.Target, store: str) -> list[Stats]:
     """Start a repair on every node, poll until all have finished, and return each node's result."""
     # A node ignores the request during an earlier repair, which may cover another store, or precede the latest writes.
-    await _follow(found, store, begin=0)
-    return await _follow(found, store, begin=1)
+    await _until_all_idle(found, store, _ONLY_REPORT)
+    return await _until_all_idle(found, store, _BEGIN)
 
 
-async def _follow(found: target.Target, store: str, begin: int) -> list[Stats]:
+async def _until_all_idle(found: target.Target, store: str, begin: int) -> list[Stats]:
+    """Send each node the request `begin`, and return their last replies once none is repairing."""
     nodes = await asyncio.gather(*(_poll(found, at, store, begin) for at in range(len(found.names))))
     failures = [0] * len(nodes)
     with output.progress("repair", None) as advance:
@@ -104,9 +109,9 @@ async def _follow(found: target.Target, store: str, begin: int) -> list[Stats]:
             for at, stats in enumerate(nodes):
                 if not stats.get("running"):
                     continue
-                reply = await _poll(found, at, store, 0)
+                reply = await _poll(found, at, store, _ONLY_REPORT)
                 failures[at] = failures[at] + 1 if "error" in reply else 0
-                if not failures[at] or failures[at] > _FAILED_POLLS_MAX:
+                if "error" not in reply or failures[at] > _FAILED_POLLS_MAX:
                     nodes[at] = reply
             advance(sum(stats.get("compared", 0) for stats in nodes), _progress_text(nodes))
     return list(nodes)

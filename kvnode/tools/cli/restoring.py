@@ -19,19 +19,13 @@ from kvnode.tools.admin.output import echo, notice
 from kvnode.tools.bulk.backup import archive, declare
 from kvnode.tools.bulk.backup.archive import Summary, Tally
 from kvnode.tools.bulk.importing import importer
-from kvnode.tools.bulk.importing.importer import ImportJob, Report
+from kvnode.tools.bulk.importing.importer import ImportJob
+from kvnode.tools.bulk.importing.report import DONE, USAGE, Report
 from kvnode.tools.bulk.restore import differences
+from kvnode.tools.bulk.restore.part import CHANGED, Part, PartReport, check_part
 from kvnode.tools.bulk.restore.preview import Window, preview
 from kvnode.tools.bulk.restore.restore import check_type, run_restore
-from kvnode.tools.bulk.restore.restore_part import (
-    CHANGED,
-    Part,
-    PartReport,
-    check_part,
-    count_newer_keys,
-    restore_part,
-    restore_selected,
-)
+from kvnode.tools.bulk.restore.restore_part import count_newer_keys, restore_part, restore_selected
 from kvnode.tools.bulk.restore.selection import Selection
 from kvnode.tools.bulk.restore.sorted_part import sorted_part
 from kvnode.tools.cli.options import ClusterOptions
@@ -76,20 +70,21 @@ def check(file: str, at: At | None, *, as_json: bool) -> int:
     if not is_continuous(file):
         with archive.verified(file, rereads=False) as (_, summary):
             echo(to_json(summary.stats()) if as_json else f"{file} is valid: {summary.describe()}")
-        return importer.DONE
+        return DONE
     from kvnode.tools.bulk.continuous import overview, reader
 
     with reader.opened(Path(file)) as opened:
         found = overview.check(opened, at)
     echo(to_json(found.stats()) if as_json else found.describe(file))
-    return importer.USAGE if found.damage else importer.DONE
+    return USAGE if found.damage else DONE
 
 
 def restore(request: Request) -> int:
     """Restore or preview what `request` asks for, print the result, and return the exit code."""
     reports = []
+    restore_each = _from_point if is_continuous(request.job.file) else _from_backup
     with ExitStack() as stack:
-        for done in (_from_point if is_continuous(request.job.file) else _from_backup)(request, stack):
+        for done in restore_each(request, stack):
             reports.append(done)
             if not request.as_json:
                 _describe(request, done)
@@ -98,7 +93,7 @@ def restore(request: Request) -> int:
         echo(to_json(reports[0].stats() if is_single else {"stores": [done.stats() for done in reports]}))
     codes = [done.exit_code for done in reports if done.exit_code]
     # Keys that have changed since the preview must not hide that another store has failed.
-    return min(codes, key=lambda code: code == CHANGED, default=importer.DONE)
+    return min(codes, key=lambda code: code == CHANGED, default=DONE)
 
 
 def _describe(request: Request, done: Report | PartReport) -> None:
@@ -109,7 +104,9 @@ def _describe(request: Request, done: Report | PartReport) -> None:
 
 
 def _from_backup(request: Request, stack: ExitStack) -> Iterator[Report | PartReport]:
-    cluster, job, *_ = request
+    """Restore from an ordinary backup. Yield a report for each store, or one for the whole backup."""
+    cluster = request.cluster
+    job = request.job
     selection, parts = _read_selection(request, stack, needs_point=False)
     file, summary = stack.enter_context(archive.verified(job.file, rereads=True))
     notice(f"{job.file}: {summary.describe()}")
@@ -130,11 +127,12 @@ def _from_backup(request: Request, stack: ExitStack) -> Iterator[Report | PartRe
 
 
 def _from_point(request: Request, stack: ExitStack) -> Iterator[Report | PartReport]:
+    """Like `_from_backup`, for a point of a continuous backup. Later points may show higher fencing tokens."""
     from kvnode.tools.bulk.restore import from_point
 
-    cluster, job, *_ = request
+    cluster = request.cluster
     at = request.at
-    job = job._replace(at=at.text if at else "")
+    job = request.job._replace(at=at.text if at else "")
     selection, parts = _read_selection(request, stack, needs_point=True)
     if selection is not None and not parts:
         return
@@ -208,7 +206,8 @@ def _restore_selected(
     *, can_delete: bool,
 ) -> Iterator[PartReport]:  # fmt: skip
     """Restore the keys of `--only`. Their preview has counted the newer keys, so no store is scanned again."""
-    cluster, job, *_ = request
+    cluster = request.cluster
+    job = request.job
     sorted_parts = {part: stack.enter_context(sorted_part(file, part.store, part.prefix, part.match)) for part in parts}
     selection.select(sorted_parts, can_delete=can_delete, may_delete=request.may_delete)
     _check_types(cluster, summary, parts)
@@ -265,7 +264,8 @@ def _preview(
     *,
     lists_newer: bool = False,
 ) -> list[PartReport]:
-    cluster, job, *_ = request
+    cluster = request.cluster
+    job = request.job
     table = differences.Table(shows_store=len(parts) > 1)
 
     def show(difference: differences.Difference) -> None:

@@ -42,7 +42,7 @@ def transact(file: IO[bytes], cluster: ClusterOptions, as_json: bool) -> None:
     Prints each changed key with its new ETag, or "deleted". If a check fails, nothing is applied and the exit code is
     3.
     """
-    from kvnode.tools.admin.budget_notices import noting_evictions
+    from kvnode.tools.admin.evictions import noting_evictions
 
     lines = read_lines(file)
 

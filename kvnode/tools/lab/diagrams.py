@@ -47,21 +47,22 @@ def text(lanes: list[str], arrows: list[Arrow], width: int = 120) -> list[str]:
     """
     layouts = [_columns(lanes, arrows, label_max) for label_max in range(_LABEL_MAX, _LABEL_MIN, -1)]
     columns = next((each for each in layouts if each[lanes[-1]] + len(lanes[-1]) < width), layouts[-1])
-    head = empty = ""
+    head = ""
+    lifelines = ""
     for lane, at in columns.items():
         head = head.ljust(at - len(lane) // 2) + lane
-        empty = empty.ljust(at) + "|"
+        lifelines = lifelines.ljust(at) + "|"
     lines = [head]
     for arrow in arrows:
         if not arrow.source:
-            lines.append("  " + f" {arrow.label} ".center(len(empty), "="))
+            lines.append("  " + f" {arrow.label} ".center(len(lifelines), "="))
             continue
         left, right = sorted((columns[arrow.source], columns[arrow.target]))
         *above, label = wrap(arrow.label, right - left - 6)
         shaft = f" {label} ".center(right - left - 2, "." if arrow.is_reply else "-")
         tips = "<>" if arrow.has_arrived else "xx"
         drawn = shaft + tips[1] if columns[arrow.source] == left else tips[0] + shaft
-        rows = (empty[: left + 1] + row.center(len(drawn)) + empty[right:] for row in (*above, drawn))
+        rows = (lifelines[: left + 1] + row.center(len(drawn)) + lifelines[right:] for row in (*above, drawn))
         lines.append("\n".join(rows))
     return lines
 

@@ -1,5 +1,4 @@
 """Measure the cost of finding the differing keys of two replicas with Merkle trees, without running a cluster.
-
 The trees and their traversal come from `kvnode.core.merkle`, and the message sizes from
 `kvnode.server.repair.anti_entropy.codec`. The roots of all ranges are sent in one message. Each differing range then
 takes one request and one reply per tree level, plus one of each for the keys under the differing leaves.
@@ -41,8 +40,9 @@ def _position(key: int) -> int:
     return xxh3_64_intdigest(key.to_bytes(8, "big"))
 
 
-def _item(key: int, state: int) -> int:
-    return xxh3_64_intdigest(key.to_bytes(8, "big"), state) - (1 << 63) if state else 0
+def _item(key: int, version: int) -> int:
+    """Return the hash that a key adds to its leaf, or 0 if the key is absent."""
+    return xxh3_64_intdigest(key.to_bytes(8, "big"), version) - (1 << 63) if version else 0
 
 
 def measure(keys: int, rng: random.Random) -> dict[int, dict[str, int]]:
@@ -53,20 +53,21 @@ def measure(keys: int, rng: random.Random) -> dict[int, dict[str, int]]:
     one = Replica()
     other = Replica()
     for key in range(keys):
-        one.change(key, 0, 1)
+        one.change(key, old=0, new=1)
     other.trees = [tree.copy() for tree in one.trees]
     chosen = rng.sample(range(keys), min(keys, max(DIFFERING)))
     found: dict[int, dict[str, int]] = {}
     changed = 0
     for differing in DIFFERING:
         for key in chosen[changed:differing]:
-            other.change(key, 1, 2)
+            other.change(key, old=1, new=2)
         changed = min(differing, len(chosen))
         found[changed] = _compare(one, other, chosen[:changed])
     return found
 
 
 def _compare(one: Replica, other: Replica, changed: list[int]) -> dict[str, int]:
+    """Descend into the differing trees as two nodes would, and return the columns of the experiment's table."""
     roots = codec.pack_roots((1, number, tree.root) for number, tree in enumerate(one.trees))
     messages = 1
     size = len(roots)
@@ -83,13 +84,13 @@ def _compare(one: Replica, other: Replica, changed: list[int]) -> dict[str, int]
             sent = [shorten(node, _SALT) for node in mine.nodes(deeper, requested)]
             numbers = theirs.differing(deeper, requested, sent, _SALT)
             level = deeper
-            messages = messages + 2
-            nodes = nodes + len(sent)
+            messages += 2
+            nodes += len(sent)
             size += len(codec.pack_nodes(sent)) + len(codec.pack_numbers(numbers))
-        keys = children(level, BITS_MAX, numbers)
-        messages = messages + 2
-        listed = listed + sum(leaf_sizes[leaf] for leaf in keys)
-        reached.update((at, leaf) for leaf in keys)
+        leaves = children(level, BITS_MAX, numbers)
+        messages += 2
+        listed += sum(leaf_sizes[leaf] for leaf in leaves)
+        reached.update((at, leaf) for leaf in leaves)
     found = sum((key % RANGES, _position(key) >> (64 - BITS_MAX)) in reached for key in changed)
     size += listed * KEY_BYTES
     return {"found": found, "messages": messages, "hashes below roots": nodes, "keys listed": listed, "bytes": size}

@@ -76,9 +76,10 @@ def parse_trace(trace: bytes, nodes: list[str], kinds: m.Kinds) -> list[Arrow]:
     The result has the requests of the types in `kinds`, their replies, and the trace's notes. Messages are sorted by
     arrival time. A message that never arrived is placed at the time when it was sent.
     """
+    # The trace has a message twice, when it is sent and when it arrives. The arrival replaces the first arrow by None.
     arrows: list[Arrow | None] = []
-    requests: dict[tuple[str, str, int], m.Message] = {}
-    in_flight: dict[tuple[str, str, bytes], list[int]] = {}
+    requests: dict[tuple[str, str, int], m.Message] = {}  # by source, target and request number
+    in_flight: dict[tuple[str, str, bytes], list[int]] = {}  # the positions in `arrows` of equal messages
     for source, target, has_arrived, payload in map(TraceRecord._make, msgpack.Unpacker(BytesIO(trace))):
         if not source:
             arrows.append(Arrow("", "", payload.decode()))

@@ -1,8 +1,11 @@
-"""Read only those keys of a snapshot whose values may differ from those in an earlier snapshot (R263).
+"""Read only the keys that may have changed between two snapshots, for the points of a continuous backup (R263).
 
-A key's value follows from its rows on the nodes that are read, from the commit record if it has an intent, and from the
-instant. So this module reads the keys that any node lists as changed, and those that had an intent before. The caller
-compares the two snapshots' `Layout`, and removes the other keys that have expired meanwhile.
+Each node lists the rows that it has changed since the earlier snapshot. `continuous.increments` reads those keys here.
+A key's value can also change although its rows do not, and that caller handles the three cases:
+
+- The key had a transaction's intent, whose commit record is in another key. The caller reads such keys too.
+- The key has expired. The caller removes it.
+- Other nodes are read than before. The caller compares the snapshots' `Layout`, and then reads every key.
 """
 
 from __future__ import annotations

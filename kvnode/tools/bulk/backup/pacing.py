@@ -85,15 +85,17 @@ class Pacer:
         running: set[asyncio.Task[None]] = set()
         while idle or running:
             pace = self._pace
+            is_throttled = pace < 1
             began_s = self._now_s()
             round_trip_s = self._round_trip_s()
-            window = min(WINDOW_MAX, self._window if pace < 1 else max(self._window, _FULL_WINDOW_MIN))
+            window = min(WINDOW_MAX, self._window if is_throttled else max(self._window, _FULL_WINDOW_MIN))
             while idle and len(running) < window:
                 running.add(group.create_task(self._step(idle.pop(), idle, round_trip_s)))
-            until = asyncio.ALL_COMPLETED if pace < 1 else asyncio.FIRST_COMPLETED
+            until = asyncio.ALL_COMPLETED if is_throttled else asyncio.FIRST_COMPLETED
             _, running = await asyncio.wait(running, return_when=until)
-            if pace < 1:
-                await asyncio.sleep(min(PAUSE_S_MAX, (self._now_s() - began_s - round_trip_s) * (1 / pace - 1)))
+            if is_throttled:
+                work_s = self._now_s() - began_s - round_trip_s
+                await asyncio.sleep(min(PAUSE_S_MAX, work_s * (1 / pace - 1)))
 
     async def _step(
         self, reader: AsyncIterator[object], idle: list[AsyncIterator[object]], round_trip_s: float
@@ -104,8 +106,8 @@ class Pacer:
         except StopAsyncIteration:
             return
         idle.append(reader)
-        # a long round trip also varies more
-        is_timely = self._now_s() - began_s <= 1.5 * round_trip_s + (_PACED_DELAY_S if self._pace < 1 else _DELAY_S)
+        tolerated_s = _PACED_DELAY_S if self._pace < 1 else _DELAY_S
+        is_timely = self._now_s() - began_s <= 1.5 * round_trip_s + tolerated_s  # a long round trip also varies more
         self._window = min(WINDOW_MAX, self._window + 1) if is_timely else max(1, self._window - 1)
 
     def _round_trip_s(self) -> float:

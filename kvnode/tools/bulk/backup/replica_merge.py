@@ -51,6 +51,7 @@ class Survivors:
             )
             for state in states
         ]  # fmt: skip
+        # A hint counts as a replica that has nothing but that eventual write.
         hints = [ReplicaState(NO_BALLOT, NO_RECORD, NO_BALLOT, NO_RECORD, entry, False, NO_BALLOT) for entry in hinted]
         self._promises = dict(enumerate(replicas + hints))
         _, self.base, self._is_settled = select_base(self._promises)

@@ -1,4 +1,4 @@
-"""Merge the pages of the nodes' snapshots into the values that the cluster held, without I/O (R116).
+"""Merge the pages of the nodes' snapshots into the values that the cluster held, for a backup and without I/O (R116).
 
 Each key gets the value that a Paxos proposer would select from the replicas' rows. The replicas that are read intersect
 every write quorum, so that value is the last chosen one, or a proposal that builds on it. Any set of replicas with that

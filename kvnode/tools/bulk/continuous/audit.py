@@ -1,7 +1,8 @@
-"""Now and then, check that a point which was read as an increment equals the whole read of its snapshot (R263).
+"""Check about once an hour that a continuous backup has missed no change (R263).
 
-When an audit is due, the snapshot of the next increment stays open. Once that increment is stored, the snapshot is read
-whole in the background, and compared with the point. Further points are taken meanwhile. At most one audit runs.
+Most points are *increments*: the follower reads only the keys that the nodes list as changed. When an audit is due, the
+snapshot of the next increment stays open. Once that increment is stored, every key of the snapshot is read in the
+background, and compared with the point. Further points are taken meanwhile. At most one audit runs.
 """
 
 from __future__ import annotations

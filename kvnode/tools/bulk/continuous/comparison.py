@@ -1,4 +1,4 @@
-"""Compare a whole snapshot with a stored point, in constant memory, while the follower adds further points.
+"""Compare every key of a snapshot with the stored point of that snapshot, in constant memory, for an `audit`.
 
 Equal sets of records have equal counts and digests, so the comparison only sums hashes. It also looks up each key, in
 order to name some that differ. A key that only the point has shows in the counts.
@@ -24,9 +24,9 @@ class Comparison:
     def __init__(self, file: Reader, point: Point) -> None:
         self._file = file
         self._point = point
-        self._keys = 0
+        self._snapshot_keys = 0
         self._digest = 0
-        self._shared = 0
+        self._also_in_point = 0
         self._wrong = 0
         self._examples: list[str] = []
 
@@ -37,9 +37,9 @@ class Comparison:
             for name, encoded in layout.encode_page(followed).items():
                 stored = self._file.db.execute(_HASH_AT_POINT, {"name": name, "point": self._point.number}).fetchall()
                 found = layout.hash_of(encoded)
-                self._keys += 1
+                self._snapshot_keys += 1
                 self._digest += found
-                self._shared += bool(stored)
+                self._also_in_point += bool(stored)
                 if stored != [(found,)]:
                     self._wrong += 1
                     if len(self._examples) < EXAMPLES_MAX:
@@ -48,8 +48,8 @@ class Comparison:
 
     def difference(self) -> str:
         """Return how the point differs from the snapshot, or "" if they are equal."""
-        if (self._keys, self._digest % layout.HASHES) == (self._point.keys, self._point.digest):
+        if (self._snapshot_keys, self._digest % layout.HASHES) == (self._point.keys, self._point.digest):
             return ""
         examples = f" (such as {', '.join(self._examples)})" if self._examples else ""
-        surplus = self._point.keys - self._shared
+        surplus = self._point.keys - self._also_in_point
         return f"keys that are missing or wrong: {self._wrong:,}{examples}; keys that the snapshot lacks: {surplus:,}"

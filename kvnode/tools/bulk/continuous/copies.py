@@ -1,4 +1,8 @@
-"""Find out which nodes have copied their SQLite database for a snapshot (`kvnode.server.storage.sqlite.states`)."""
+"""Find out which nodes have had to copy their SQLite database for the follower's snapshot.
+
+A SQLite node does that if many writes arrive while a snapshot is open (`kvnode.server.storage.sqlite.states`). A copy
+is expensive, so `schedule` then makes the follower take fewer snapshots.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,10 @@ class CopyCounts:
         self._counts: dict[str, int] = {}
 
     async def copiers(self, kv: Kv, open_s: float) -> tuple[str, ...]:
-        """Return the nodes that have begun a copy since they were last asked, or at first since they started."""
+        """Return the nodes that have begun a copy since they were last asked, or at first since they started.
+
+        `open_s` is how long the latest snapshot was open.
+        """
         if open_s < OPEN_S_MIN:
             return ()
         counts = {}

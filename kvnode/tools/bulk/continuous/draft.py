@@ -1,4 +1,9 @@
-"""The next point of a continuous backup, while it is being written. `Writer.drafting` creates it."""
+"""The next point of a continuous backup, while it is being written. `Writer.drafting` creates it.
+
+A *whole* draft is given every key of a snapshot, and takes the others for deleted. Any other draft is given only the
+keys that may have changed. Either way, a changed key's record moves from the table `live` to `past` (see `layout`), and
+its new record goes into `live`. All of this is one SQLite transaction, which `commit` ends.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +58,7 @@ class Draft:
         self._number = previous.number + 1 if previous else 1
         self._keys = previous.keys if previous else 0
         self._digest = previous.digest if previous else 0
-        self._given = 0
+        self._keys_given = 0
         self._stored_bytes = 0
 
     def put(self, page: Page) -> None:
@@ -62,9 +67,9 @@ class Draft:
         records = layout.encode_page(page)
         hashes = {name: layout.hash_of(record) for name, record in records.items()}
         with self._changing():
-            stored = self._live(list(records)) if self._previous else []
+            stored = self._live_rows(list(records)) if self._previous else []
             unchanged = {name: slot for name, _, hashed, slot in stored if hashed == hashes[name]}
-            self._end([row for row in stored if row[0] not in unchanged])
+            self._move_to_past([row for row in stored if row[0] not in unchanged])
             names = [name for name in records if name not in unchanged]
             ids = slots.store(self._db, [records[name] for name in names])
             self._add([(name, self._number, hashes[name], slot) for name, slot in zip(names, ids, strict=True)])
@@ -74,7 +79,7 @@ class Draft:
         sizes = [len(records[name]) for name in names]
         self._stored_bytes += sum(sizes)
         self._space.record_bytes_max = max([self._space.record_bytes_max, *sizes])
-        self._given += len(records)
+        self._keys_given += len(records)
         self._keys += len(names)
         self._digest += sum(hashes[name] for name in names)
         self.changed += len(names)
@@ -82,8 +87,8 @@ class Draft:
     def delete(self, keys: Iterable[tuple[str, str]]) -> None:
         """Record that these pairs of a store and a key are absent. Those that were absent already are ignored."""
         with self._changing():
-            rows = self._live(list({layout.name_of(store, key) for store, key in keys}))
-            self._end(rows)
+            rows = self._live_rows(list({layout.name_of(store, key) for store, key in keys}))
+            self._move_to_past(rows)
         self.changed += len(rows)
 
     def expire(self, time_ms: int) -> None:
@@ -91,7 +96,7 @@ class Draft:
         query = "SELECT live.* FROM expiring CROSS JOIN live USING (name) WHERE expires_ms <= ? LIMIT ?"
         with self._changing():
             while rows := self._db.execute(query, (time_ms, _NAMES_MAX)).fetchall():
-                self._end(rows)
+                self._move_to_past(rows)
                 self.changed += len(rows)
 
     def index_some(self) -> bool:
@@ -112,9 +117,9 @@ class Draft:
         while self.index_some():
             pass
         with self._changing():
-            if self.is_whole and self._keys != self._given:
+            if self.is_whole and self._keys != self._keys_given:
                 self._delete_unseen()
-            if self.is_whole and self._keys != self._given:
+            if self.is_whole and self._keys != self._keys_given:
                 raise Damaged(self._path, "its newest point has the wrong number of keys")
             covered_ms = point.covered_after(self._previous, time_ms, interval_ms)
             digest = self._digest % layout.HASHES
@@ -161,11 +166,11 @@ class Draft:
         query = "SELECT * FROM live WHERE name > ? AND first < ? AND slot NOT IN seen ORDER BY name LIMIT ?"
         start = b""
         while rows := self._db.execute(query, (start, self._number, _NAMES_MAX)).fetchall():
-            self._end(rows)
+            self._move_to_past(rows)
             self.changed += len(rows)
             start = rows[-1][0]
 
-    def _live(self, names: list[bytes]) -> list[_Row]:
+    def _live_rows(self, names: list[bytes]) -> list[_Row]:
         rows: list[_Row] = []
         for at in range(0, len(names), _NAMES_MAX):
             some = names[at : at + _NAMES_MAX]
@@ -173,7 +178,7 @@ class Draft:
             rows += self._db.execute(f"SELECT * FROM live WHERE name IN ({','.join('?' * len(some))})", some)
         return rows
 
-    def _end(self, rows: list[_Row]) -> None:
+    def _move_to_past(self, rows: list[_Row]) -> None:
         self._db.executemany("DELETE FROM live WHERE name = ?", [row[:1] for row in rows])
         self._db.executemany("INSERT INTO past VALUES (?, ?, ?, ?, ?)", [(self._number, *row) for row in rows])
         self._db.executemany("DELETE FROM expiring WHERE slot = ?", [(slot,) for _, _, _, slot in rows])

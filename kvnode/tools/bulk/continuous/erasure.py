@@ -1,4 +1,8 @@
-"""Remove the points that are no longer kept, and erase the values that only they had, in steps of a bounded size."""
+"""Remove the points that `--keep` no longer covers, and erase the values that only they had.
+
+`Writer.prune` calls both functions within one transaction. Even erasing adds to SQLite's log, and the disk may be
+nearly full, so each call does only as much as adds about `log_bytes` to that log.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +21,12 @@ _PAGES_OF_RECORD = 4
 def remove_points(db: sqlite3.Connection, covered_ms: int, log_bytes: int) -> bool:
     """Remove some points that are not needed to cover the time after `covered_ms`. Return whether others remain."""
     query = "SELECT number FROM points WHERE covered_ms > ? ORDER BY number LIMIT 1"
-    (within,) = db.execute(query, (covered_ms,)).fetchone()
-    needed: int = within - 1  # it stands for the start of the time that is kept
-    kept = min(needed, _oldest(db) + 1 + log_bytes // _POINT_BYTES)
-    db.execute("DELETE FROM points WHERE number < ?", (kept,))
+    (first_within,) = db.execute(query, (covered_ms,)).fetchone()
+    first_needed: int = first_within - 1  # it stands for the start of the time that is kept
+    first_kept = min(first_needed, _oldest(db) + 1 + log_bytes // _POINT_BYTES)
+    db.execute("DELETE FROM points WHERE number < ?", (first_kept,))
     db.execute("DELETE FROM scopes WHERE id < (SELECT scope FROM points ORDER BY number LIMIT 1)")
-    return kept < needed
+    return first_kept < first_needed
 
 
 def erase_values(db: sqlite3.Connection, log_bytes: int) -> tuple[int, bool]:
@@ -31,17 +35,18 @@ def erase_values(db: sqlite3.Connection, log_bytes: int) -> tuple[int, bool]:
     due = db.execute(query, (_oldest(db), RECORDS_MAX))
     rows: list[tuple[int, bytes, int]] = []
     erased_bytes = 0
-    is_full = False
+    is_log_full = False
     for ended, name, slot, size in due:
         log_bytes -= (size or 0) + _PAGES_OF_RECORD * layout.PAGE_BYTES
-        if is_full := bool(rows) and log_bytes < 0:
+        if rows and log_bytes < 0:
+            is_log_full = True
             break
         rows.append((ended, name, slot))
         erased_bytes += size or 0
     due.close()
     db.executemany("DELETE FROM past WHERE ended = ? AND name = ?", [row[:2] for row in rows])
     slots.erase(db, [slot for _, _, slot in rows])
-    return erased_bytes, is_full or len(rows) == RECORDS_MAX
+    return erased_bytes, is_log_full or len(rows) == RECORDS_MAX
 
 
 def _oldest(db: sqlite3.Connection) -> int:

@@ -50,13 +50,13 @@ class Change(NamedTuple):
 
 def changes(file: Reader, store: str, key: str) -> Iterator[Change]:
     """Yield each value of a key, and each time that it disappeared, oldest first. Raises InvalidRequest."""
-    end: Change | None = None
+    disappearance: Change | None = None  # of the previous value, unless the next one has replaced it at once
     for version in file.versions(store, key):
-        if end is not None and end.first.number != version.first.number:
-            yield end
+        if disappearance is not None and disappearance.first.number != version.first.number:
+            yield disappearance
         before = version.before
         yield Change(before if before and before.scope.follows(store) else None, version.first, version.record)
         after = version.after
-        end = after and Change(version.last, after, None, after.scope.follows(store))
-    if end is not None:
-        yield end
+        disappearance = after and Change(version.last, after, record=None, is_followed=after.scope.follows(store))
+    if disappearance is not None:
+        yield disappearance

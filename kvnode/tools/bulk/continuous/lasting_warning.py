@@ -1,4 +1,4 @@
-"""The follower's warning about a condition that lasts."""
+"""A log warning of `kvnode backup --follow` about a condition that lasts, such as an outage or a full disk."""
 
 from __future__ import annotations
 

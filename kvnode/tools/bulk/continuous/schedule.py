@@ -48,6 +48,7 @@ class Schedule:
         """Why the interval is longer than `--every`, with the remedy, or ""."""
         self._every_s = every_s
         self._needed_s = 0.0
+        """The shortest interval that the latest costs allow."""
         self._pauses_s = deque([0.0] * _PAUSES_IN_A_ROW, maxlen=_PAUSES_IN_A_ROW)
         self._last = Cost()
 
@@ -61,7 +62,7 @@ class Schedule:
         self._pauses_s.append(cost.paused_s)
         # A busy node may answer late once, but the distance will make every pause long.
         pause_s = max(min(self._pauses_s), min(cost.paused_s, cost.round_trip_s))
-        limits = [(0.0, "")]
+        limits = [(0.0, "")]  # each a shortest interval with its reason
         if pause_s > LONG_PAUSE_S:
             why = (
                 f"each snapshot pauses the cluster's writes for {pause_s * 1000:.0f} ms; run the follower nearer to the"

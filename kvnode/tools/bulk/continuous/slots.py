@@ -1,4 +1,4 @@
-"""Store records so that an erased one leaves no copy in the file, as a slab allocator would.
+"""Store the records of a continuous backup in reusable rows (*slots*), so that an erased one leaves no copy behind.
 
 When rows are deleted, SQLite moves their neighbours between pages, and even `secure_delete` leaves the old copies of
 those in place. So a slot is not deleted or resized. It is appended, overwritten with zeros, and reused for a record of
@@ -94,10 +94,7 @@ def pack(db: sqlite3.Connection, bytes_max: int) -> None:
         last_id = slot
     used = []
     for slot, record in db.execute("SELECT id, record FROM slots WHERE id <= ? ORDER BY id", (last_id,)).fetchall():
-        is_zero = record == bytes(len(record))
-        if not (
-            is_zero and db.execute("DELETE FROM free_slots WHERE (size, id) = (?, ?)", (len(record), slot)).rowcount
-        ):
+        if not _remove_if_free(db, slot, record):
             used.append((slot, record))
     db.execute("DELETE FROM slots WHERE id <= ?", (last_id,))  # first, so that the new table takes the freed pages
     db.executemany("INSERT INTO packed_slots VALUES (?, ?)", used)
@@ -105,6 +102,13 @@ def pack(db: sqlite3.Connection, bytes_max: int) -> None:
         db.execute("DROP TABLE slots")
         db.execute("ALTER TABLE packed_slots RENAME TO slots")
         db.execute(f"PRAGMA user_version = {layout.FORMAT}")
+
+
+def _remove_if_free(db: sqlite3.Connection, slot: int, record: bytes) -> bool:
+    """Take a slot off the list of free ones, and return whether it was on that list."""
+    if record != bytes(len(record)):  # a free slot has only zeros
+        return False
+    return bool(db.execute("DELETE FROM free_slots WHERE (size, id) = (?, ?)", (len(record), slot)).rowcount)
 
 
 def _take_free(db: sqlite3.Connection, size: int, count: int) -> list[int]:

@@ -47,6 +47,8 @@ def verify(file: Reader) -> Verdict:
 
 
 class _Check:
+    """One verification. Call `structure`, exhaust `records`, and then ask for the intact `points`."""
+
     def __init__(self, file: Reader) -> None:
         self.damage = ""
         self._file = file

@@ -1,4 +1,4 @@
-"""Read every key of a snapshot, for a point or for its audit."""
+"""Read every key of a snapshot for a continuous backup, when its changes do not suffice or an `audit` checks them."""
 
 from __future__ import annotations
 

@@ -2,5 +2,5 @@
 
 A file passes through `streams` (bytes to text) and `formats`, which chooses a reader: `tables`, `json_formats` or
 `json_records`. `redis_source` supplies the same entries from a server. `read_ahead` parses them while `importer`
-writes, and `checkpoint` records how far the import has come.
+writes, `checkpoint` records how far the import has come, and `report` has its result.
 """

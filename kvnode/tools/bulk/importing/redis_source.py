@@ -325,7 +325,11 @@ class RedisSource:
                 (reply,) = self._run([(f"{key.type[0].upper()}SCAN", key.name, cursor, "COUNT", step)])
             if isinstance(reply, Exception):
                 return reply
-            cursor, page = (cursor + step if reply else 0, reply) if key.type == "list" else reply
+            if key.type == "list":
+                page = reply
+                cursor = cursor + step if page else 0
+            else:
+                cursor, page = reply
             parts = dict(page) if key.type == "zset" else page
             if key.type != "list":  # a scan repeats elements while Redis shrinks the hash table
                 parts = [part for part in set(parts) if part not in elements]

@@ -76,7 +76,7 @@ class Table:
     """Prints differences as tables. Call `flush` at the end."""
 
     def __init__(self, *, shows_store: bool = False) -> None:
-        self._first_column = 0 if shows_store else 1
+        self._first_column = 0 if shows_store else 1  # the store is column 0
         self._rows: list[output.Row] = []
 
     def add(self, difference: Difference) -> None:

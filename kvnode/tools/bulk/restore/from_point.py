@@ -28,7 +28,7 @@ from kvnode.tools.bulk.continuous.reader import Reader
 from kvnode.tools.bulk.importing import checkpoint, importer
 from kvnode.tools.bulk.importing.importer import ImportJob
 from kvnode.tools.bulk.restore import restore, restore_part, tokens
-from kvnode.tools.bulk.restore.restore_part import Part
+from kvnode.tools.bulk.restore.part import Part
 
 
 class Pin(NamedTuple):

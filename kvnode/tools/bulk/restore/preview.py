@@ -1,4 +1,4 @@
-"""Compare a part of a backup with the cluster, and report the keys that differ (R203).
+"""`kvnode restore --dry-run`: compare a part of a backup with the cluster, and report the keys that differ (R203).
 
 This is a sort-merge join of the backup with a listing from each node. Only a key on which the replicas disagree needs
 reads of its own. A live key that the backup lacks is counted, or listed if the caller wants to undo its creation.
@@ -26,10 +26,11 @@ from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import jsonl
 from kvnode.tools.bulk.backup.archive import Summary
 from kvnode.tools.bulk.importing import importer
-from kvnode.tools.bulk.importing.importer import ImportJob, Report
+from kvnode.tools.bulk.importing.importer import ImportJob
+from kvnode.tools.bulk.importing.report import Report
 from kvnode.tools.bulk.restore import restore, restore_part
 from kvnode.tools.bulk.restore.differences import Difference
-from kvnode.tools.bulk.restore.restore_part import Part, PartReport
+from kvnode.tools.bulk.restore.part import Part, PartReport
 from kvnode.tools.bulk.restore.sorted_part import SortedPart, fingerprint
 
 _BATCH_KEYS = 1024
@@ -69,7 +70,10 @@ async def preview(
             await comparison.run(is_refused=is_new and await _is_refused(kv, part))
             report.is_complete = True
         except KvError as error:
-            report.bad, report.refused = (1, 0) if isinstance(error, InvalidRequest) else (0, 1)
+            if isinstance(error, InvalidRequest):
+                report.bad = 1
+            else:
+                report.refused = 1
             report.is_denied = isinstance(error, AccessDenied)
             report.problems.append(error_text.format_error(error))
             output.notice(report.problems[0])
@@ -90,6 +94,8 @@ async def _is_refused(kv: Kv, part: Part) -> bool:
 
 
 class _Comparison:
+    """Walks through the sorted backup and the nodes' listings together, and counts and shows the differences."""
+
     def __init__(
         self, kv: Kv, job: ImportJob, saved: SortedPart, part: Part, summary: Summary,
         show: Callable[[Difference], None], window: Window | None, step: Step, *, lists_newer: bool,
@@ -152,14 +158,16 @@ class _Comparison:
             self._next = next(self._keys, None)
 
     async def _compare(self, batch: list[tuple[_Saved, bytes | None]]) -> None:
+        """Compare keys with their live bodies. A body is empty for no key, and None if the key must be read first."""
         await asyncio.sleep(0)  # the client must answer heartbeats during a long run of missing keys
-        read = await each([saved[0] for saved, body in batch if body is None], self._read)
+        read = await each([key for (key, _, _), body in batch if body is None], self._read)
         now_ms = self._kv.new_operation_id().issued_at_ms
         for saved, body in batch:
-            live = read[saved[0]] if body is None else item_from_body(saved[0], body)
+            key, _, saved_fingerprint = saved
+            live = read[key] if body is None else item_from_body(key, body)
             if isinstance(live, KvError):
                 raise live
-            if saved[2] != _LACKING:
+            if saved_fingerprint != _LACKING:
                 self.counts[self._outcome(saved, live, now_ms)] += 1
             elif live is not None and not restore_part.belongs_to_locks(live):
                 self._note_newer(live)

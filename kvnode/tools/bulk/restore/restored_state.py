@@ -167,9 +167,8 @@ class RestoredState:
         """The proposer id in restored ballots. It comes from the backup's checksum, so it is no real node's id."""
         self.epoch = self._first_epoch(merged_tables(config, summary))
         self._view = View(config, 0, self.epoch)
-        unnamed = msgspec.structs.replace(
-            summary, cluster=""
-        )  # the digests that nodes have stored do not cover the name
+        # The digests that nodes have stored do not cover the name.
+        unnamed = msgspec.structs.replace(summary, cluster="")
         compared = [unnamed, pack_ring(self.epoch.ring), self.epoch.stores.tables]
         # Rows that release 0.12 has restored always skip the full amount, and must not vote beside capped ones.
         if any(tokens.is_capped(summary, name) for name in summary.stores):

@@ -18,8 +18,8 @@ from kvnode.tools.admin import output
 from kvnode.tools.bulk import jsonl, pipes
 from kvnode.tools.bulk.importing.json_stream import unindent
 from kvnode.tools.bulk.restore.differences import side_text
+from kvnode.tools.bulk.restore.part import Part
 from kvnode.tools.bulk.restore.preview_entries import Entry, read_entries
-from kvnode.tools.bulk.restore.restore_part import Part
 from kvnode.tools.bulk.restore.sorted_part import SortedPart
 
 _REFORMATTED_MAX = 32
@@ -58,7 +58,7 @@ class Selection:
         """
         by_store = {part.destination: (part, saved) for part, saved in parts.items()}
         deleted: list[str] = []
-        count = 0
+        deletions = 0
         with self._refusing(), output.step("checking the preview", total=self._count) as step:
             for _ in step.counting(range(self._count)):
                 entry: Entry = pickle.load(self._spooled)  # noqa: S301 - this process has written it
@@ -69,14 +69,14 @@ class Selection:
                 if saved.etag(entry.key) != entry.etag:
                     raise ValueError(f"key {entry.key!r:.80} is listed twice, with different ETags")
                 if is_new and entry.backup is None:
-                    count += 1
-                    if count <= _NAMED_MAX:
+                    deletions += 1
+                    if deletions <= _NAMED_MAX:
                         deleted.append(f"{entry.key!r:.80} in store {entry.store!r}")
-        if count and not may_delete:
-            names = ", ".join(deleted) + (f" and {count - len(deleted):,} more" if count > len(deleted) else "")
+        if deletions and not may_delete:
+            names = ", ".join(deleted) + (f" and {deletions - len(deleted):,} more" if deletions > len(deleted) else "")
             raise InvalidRequest(
-                f"{self.name} would delete {output.counted(count, 'key')} that the point lacks ({names}); nothing was"
-                ' written: remove the lines with "backup":null of the keys to keep, and add --delete if any remain'
+                f"{self.name} would delete {output.counted(deletions, 'key')} that the point lacks ({names}); nothing"
+                ' was written: remove the lines with "backup":null of the keys to keep, and add --delete if any remain'
             )
 
     def _read(self, file: IO[bytes], stores: Collection[str], *, needs_point: bool) -> Iterator[Entry]:

@@ -1,8 +1,12 @@
 """The values that a restore gives to a store's fencing token counter, so that no token is issued twice (R259).
 
-A restore raises the counter to a bound that grows with time, and that no lost token can exceed (see `fencing_tokens`).
-`--restore` may read no clock (R146), so it writes `skipped`, and the nodes raise that when they issue the first token.
-`kvnode restore` writes `raised`, which also serves a partial restore, of which the nodes know nothing.
+The old cluster may have issued more tokens after the backup. A restore therefore raises the counter to a bound that
+grows with time, and that no lost token can exceed (see `fencing_tokens`). There are two values:
+
+- `skipped` follows from the backup alone. `kvnode up --restore` and `kvnode node --restore` write it, because they may
+  read no clock (R146). The nodes raise it when they issue the first token.
+- `raised` also counts the time since the backup. `kvnode restore` writes it, also in a partial restore, of which the
+  nodes know nothing.
 """
 
 from __future__ import annotations

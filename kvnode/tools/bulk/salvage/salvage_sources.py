@@ -83,10 +83,10 @@ def check_node_ids(nodes: Mapping[Path, OfflineRows]) -> None:
     for path, rows in nodes.items():
         ids = _known_ids(path, rows)
         paths = [path]
-        for group in [group for group in groups if group[0] & ids]:
-            groups.remove(group)
-            ids = ids | group[0]
-            paths = group[1] + paths
+        for group_ids, group_paths in [(known, members) for known, members in groups if known & ids]:
+            groups.remove((group_ids, group_paths))
+            ids = ids | group_ids
+            paths = group_paths + paths
         if ids:
             groups.append((ids, paths))
     if len(groups) > 1:
@@ -111,17 +111,17 @@ def outdated(nodes: Mapping[Path, OfflineRows]) -> list[Path]:
         if ring := data_dir.read_ring(path):
             epochs[path] = ring["epoch"]
         if identity := _identity(path):
-            own[path] = _Progress(identity.node_id, identity.incarnation, _counter(probe, generation.META))
+            own[path] = _Progress(identity.node_id, identity.incarnation, _read_generation(probe, generation.META))
             seen.append(own[path])
         seen += [
-            _Progress(peer.node_id, peer.incarnation, _counter(probe, generation_meta(peer.name)))
+            _Progress(peer.node_id, peer.incarnation, _read_generation(probe, generation_meta(peer.name)))
             for peer in _peers(probe)
         ]
     behind = {path for path, epoch in epochs.items() if epoch < max(epochs.values())}
     return sorted(behind | {path for path, progress in own.items() if any(map(progress.is_behind, seen))})
 
 
-def _counter(rows: OfflineRows, name: str) -> int:
+def _read_generation(rows: OfflineRows, name: str) -> int:
     return int.from_bytes(rows.load_meta(name) or b"", "big")
 
 

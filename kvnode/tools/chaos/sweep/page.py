@@ -1,4 +1,4 @@
-"""The page of a sweep."""
+"""Write the report of a sweep as an HTML page. `terminal` prints the same report as text."""
 
 from __future__ import annotations
 

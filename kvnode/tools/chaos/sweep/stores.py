@@ -1,4 +1,4 @@
-"""Prepares the temporary cluster's data for the next run."""
+"""Reset the temporary cluster between two runs of a sweep: delete all keys, or only the locks that a run has left."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Stores:
     def empty(self) -> None:
         """Delete every key but the hidden counters of fencing tokens, which never go back. Raises LocalError."""
         for _ in range(PASSES_MAX):
-            found = list(self._items())
+            found = list(self._stores_with_keys())
             if not found:
                 return
             for store, replicas, items in found:
@@ -32,7 +32,7 @@ class Stores:
 
     def expire_locks(self, names: Collection[str]) -> None:
         """Delete the locks. `names` are further keys that serve as locks if they have an expiry."""
-        for store, replicas, items in self._items():
+        for store, replicas, items in self._stores_with_keys():
             _delete(store, replicas, _locks(store, items, names))
 
     def drop_waiters(self, locks: Collection[str]) -> None:
@@ -43,10 +43,11 @@ class Stores:
 
     def locked_s(self, names: Collection[str]) -> float:
         """Return the seconds until these locks have expired by themselves."""
-        locks = [each for store, _, items in self._items() for each in _locks(store, items, names)]
+        locks = [each for store, _, items in self._stores_with_keys() for each in _locks(store, items, names)]
         return max((item_expires_ms(each) / 1000 - time.time() for each in locks), default=0)
 
-    def _items(self) -> Iterator[tuple[sync.Store, int, list[Item]]]:
+    def _stores_with_keys(self) -> Iterator[tuple[sync.Store, int, list[Item]]]:
+        """Yield each store that has keys, with its number of replicas and its items."""
         for name, settings in self._kv.stores(complete=True).items():
             store = self._kv.store(name)
             if settings["has_keys"] and (items := list(store.scan(complete=True))):

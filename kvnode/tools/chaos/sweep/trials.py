@@ -121,7 +121,7 @@ class Sweep:
         self.findings = Findings()
         """What the history of the first run shows."""
         self.baseline = runner.baseline = runner.run(None, self.findings)
-        if self.baseline.exit_code == 0 and any(not call.process for call in self.baseline.calls()):
+        if self.baseline.exit_code == 0 and any(call.process == ANONYMOUS for call in self.baseline.calls()):
             # Only a second run shows which of the gateway's keys are random.
             self.baseline = runner.baseline = runner.run(None, self.findings)
         self.trials = list(map(Trial, aims_of([call for call in self.baseline.calls() if not call.is_late])))
@@ -159,16 +159,7 @@ class Sweep:
         if verdict.is_ambiguous:
             run, verdict = self._resolved(trial, run, verdict)
         if verdict.result == "stopped":
-            again = self._runner.run(None, trial.findings, after=run)
-            self._add_new_sites(again)
-            if again.doubt:
-                verdict = Verdict("unclear", again.doubt)
-            elif again.exit_code != 0:
-                failed = Verdict(
-                    "failed", f"The program stopped at the fault. Started again on the same data, it {again.ending}."
-                )
-                verdict = failed if self._can_run_twice else _RUNS_ONCE
-                run = again
+            run, verdict = self._started_again(trial, run, verdict)
         if verdict.result == "stopped" and aim.kind == "lost lock" and not is_held:
             run, verdict = self._without_lock_lost(aim) or (run, verdict)
         if verdict.result in ("failed", "unclear") and self._control().exit_code != 0:
@@ -176,6 +167,17 @@ class Sweep:
         trial.verdict = verdict
         trial.output = run.output
         trial.took_s = time.monotonic() - began_s
+
+    def _started_again(self, trial: Trial, stopped: Run, verdict: Verdict) -> tuple[Run, Verdict]:
+        """Run a program that has stopped on the same data, without a fault. Return the run to show, and the verdict."""
+        again = self._runner.run(None, trial.findings, after=stopped)
+        self._add_new_sites(again)
+        if again.doubt:
+            return stopped, Verdict("unclear", again.doubt)
+        if again.exit_code == 0:
+            return stopped, verdict
+        reason = f"The program stopped at the fault. Started again on the same data, it {again.ending}."
+        return again, Verdict("failed", reason) if self._can_run_twice else _RUNS_ONCE
 
     def _run_and_classify(self, trial: Trial, aim: Aim) -> tuple[Run, Verdict]:
         run = self._runner.run(aim, trial.findings)

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final, Literal, NamedTuple, TypeVar
 
-from kvnode.testing.injection.aimed.trace import Aim, Call, Delivery, Event, Held, Hit, SweepSite, Uncaught
+from kvnode.testing.injection.aimed.trace import ANONYMOUS, Aim, Call, Delivery, Event, Held, Hit, SweepSite, Uncaught
 
 Result = Literal["passed", "stopped", "failed", "unclear", "not tested"]
 E = TypeVar("E")
@@ -248,7 +248,8 @@ def _after_delivery(run: Run, baseline: Run, hit: Call, delivery: Delivery, *, i
     work = _further_work(run, baseline, hit, after=delivery)
     if not work:
         return Verdict("stopped")
-    has_one_caller = hit.process and {call.caller for call in run.calls()} == {hit.caller}
+    is_identified = hit.process != ANONYMOUS  # the gateway and the command line cannot tell their callers apart
+    has_one_caller = is_identified and {call.caller for call in run.calls()} == {hit.caller}
     if has_one_caller:
         return _went_on(run)
     if not run.aim.quiet_s:
@@ -272,10 +273,11 @@ def _after_delivery(run: Run, baseline: Run, hit: Call, delivery: Delivery, *, i
     work = [call for call in work if call.caller not in bystanders]
     if not work:
         return Verdict("stopped")
-    if hit.process and any(call.caller == hit.caller for call in work):
+    if is_identified and any(call.caller == hit.caller for call in work):
         return _went_on(run)
     # A site that only an error leads to may undo the work. Other threads may have waited for the caller's mutex.
-    if delivery.is_quiet and any(call.place in usual and (surplus[call.place] or not call.process) for call in work):
+    usual_work = (call for call in work if call.place in usual)
+    if delivery.is_quiet and any(surplus[call.place] or call.process == ANONYMOUS for call in usual_work):
         return _went_on(run)
     return Verdict(
         "unclear",
@@ -293,7 +295,7 @@ def _sites_after(site: SweepSite, baseline: Run) -> set[SweepSite]:
 
 def _bystanders(run: Run, hit: Call, delivery: Delivery, quiet_s: float) -> dict[tuple[int, ...], SweepSite]:
     """Return the other callers that were still polling or waiting for a lock at the delivery, with their sites."""
-    last = {call.caller: call for call in run.calls() if call.process and call.at_s < delivery.at_s}
+    last = {call.caller: call for call in run.calls() if call.process != ANONYMOUS and call.at_s < delivery.at_s}
     last.pop(hit.caller, None)
     busy = (call for call in last.values() if call.site.method == "lock" or call.at_s > delivery.at_s - quiet_s)
     return {call.caller: call.place for call in busy}

@@ -5,6 +5,7 @@ This module is the interactive experiment `kvnode lab quorums`. The command prin
 
 import asyncio
 import time
+from itertools import batched
 from statistics import median
 from typing import Any
 
@@ -53,7 +54,7 @@ async def run(lab: Lab) -> None:
         rows.append((n, r, w, how, round(median(write_ms), 1), round(median(read_ms), 1), sum(stale)))
         used.append((n, writer, keys[0]))
     lab.table(("N", "R", "W", "consistency", "median write ms", "median read ms", "stale reads"), rows)
-    lab.claim(not any(row[-1] for row in rows if row[1] + row[2] > row[0]), "With R + W > N no read was stale.")
+    lab.claim(not any(stale for n, r, w, *_, stale in rows if r + w > n), "With R + W > N no read was stale.")
     lab.narrate("""
         If R + W > N, at least one of the R replicas is among the W. In the other rows, a 0 only means that the write
         won a race. A call takes 40 ms or more whenever it waits for one of the delayed messages.
@@ -63,13 +64,15 @@ async def run(lab: Lab) -> None:
 
     lab.heading("How many replicas can fail?")
     lab.narrate("We kill n5, n4, n3 and n2 one at a time. How many failed replicas does each setting tolerate?")
-    survived = [[0, 0] for _ in SETTINGS]
+    survived = [[0, 0] for _ in SETTINGS]  # the most failed replicas with which a read and a write have succeeded
     for alive in (4, 3, 2, 1):
         await lab.kill(f"n{alive + 1}")
         calls = [call for _, store, key in used for call in (store.get(key), store.put(key, 0))]
-        for at, result in enumerate(await asyncio.gather(*map(lab.attempt, calls))):
-            if not isinstance(result, KvError):
-                survived[at // 2][at % 2] = max(0, used[at // 2][0] - alive)
+        results = await asyncio.gather(*map(lab.attempt, calls))
+        for (n, _, _), read_and_write, tolerated in zip(used, batched(results, 2, strict=True), survived, strict=True):
+            for column, result in enumerate(read_and_write):
+                if not isinstance(result, KvError):
+                    tolerated[column] = max(0, n - alive)
     found = [(*setting, *dead) for setting, dead in zip(SETTINGS, survived, strict=True)]
     lab.table(("N", "R", "W", "consistency", "reads survive", "writes survive"), found)
     lab.claim(survived == [[n - r, n - w] for n, r, w, _ in SETTINGS], "Reads survive N - R failures, writes N - W.")

@@ -22,6 +22,7 @@ from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import exporter, pipes
 from kvnode.tools.bulk.backup import archive, backup
 from kvnode.tools.bulk.importing import importer, streams
+from kvnode.tools.bulk.importing.report import USAGE
 
 WATCHDOG_S = 20
 
@@ -89,7 +90,7 @@ async def test_an_invalid_line_ends_an_import_while_the_input_pauses(cluster):
         task = start_import(cluster, reading)
         await asyncio.to_thread(writing.write, chunk("a").replace(b'"a63"', b"12345"))
         report = await task
-    assert (report.written, report.bad, report.exit_code) == (63, 1, importer.USAGE)
+    assert (report.written, report.bad, report.exit_code) == (63, 1, USAGE)
 
 
 async def test_a_truncated_pipe_makes_an_import_incomplete(cluster):

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvnode.testing.injection.aimed.trace import Aim, Call, Delivery, Held, Hit, SweepSite, Uncaught
-from kvnode.tools.chaos.sweep import command, page, runner
+from kvnode.tools.chaos.sweep import driver, page, runner, terminal
 from kvnode.tools.chaos.sweep.report import Report, Section
 from kvnode.tools.chaos.sweep.trials import Sweep, Trial, aims_of
 from kvnode.tools.chaos.sweep.verdict import Run, Verdict, classify
@@ -186,7 +186,7 @@ def test_a_failure_that_the_delay_may_explain_is_shown_with_its_last_lines_but_d
     sweep.attempt(*sweep.chosen(only=None, kinds=["slow write"]))
     report = Report("shop", str, sweep.trials)
     code, sections = _sweep_exit_code(report, fail_on_anomalies=False)
-    command.show(report, sections, err=False)
+    terminal.show(report, sections, err=False)
     printed = capsys.readouterr().out
     assert code == 0
     assert seen in printed
@@ -238,11 +238,11 @@ DELAYED = Verdict("not tested", "It minds the delay.", may_be_delay=True)
 )
 def test_a_choice_of_faults_of_which_none_was_tested_does_not_pass(kinds, verdicts, passes, monkeypatch):
     recording = SimpleNamespace(has_unrecorded_client=False, has_unrecorded_write=False)
-    monkeypatch.setattr(command, "recording_of", lambda report: recording)
+    monkeypatch.setattr(driver, "recording_of", lambda report: recording)
     trials = [Trial(Aim(RIVAL.site, "slow write"), each, hit=RIVAL) for each in verdicts]
     sweep = SimpleNamespace(failed_without_fault=None, baseline=Run(None, [], exit_code=0), trials=trials)
     runner = SimpleNamespace(first_report=object(), plan=SimpleNamespace(kinds=kinds))
-    assert (command._obstacle(sweep, runner, "shop.py") is None) == passes
+    assert (driver._obstacle(sweep, runner, "shop.py") is None) == passes
 
 
 def test_a_fault_that_the_command_leaves_out_is_reported_as_not_tested():
@@ -316,7 +316,7 @@ def test_the_printed_report_shows_the_programs_line(tmp_path, monkeypatch, capsy
     (tmp_path / "shop.py").write_text("if new:\n    cache.add(key, 1)\n")
     failed = Trial(Aim(SweepSite(f"{tmp_path}/shop.py:2", "put"), "refusal"), Verdict("failed"))
     report = Report("shop.py", str, [failed])
-    command.show(report, report.failures(), err=False)
+    terminal.show(report, report.failures(), err=False)
     assert capsys.readouterr().out.splitlines()[1] == "    shop.py:2: cache.add(key, 1)"
 
 
@@ -325,7 +325,7 @@ def test_rows_without_a_result_are_omitted_only_after_ctrl_c(is_interrupted, cap
     passed = Trial(Aim(SweepSite("shop.py:2", "put"), "refusal"), Verdict("passed"))
     report = Report("shop.py", str, [passed, Trial(Aim(SweepSite("other.py:9", "get"), "refusal"))])
     report.is_interrupted = is_interrupted
-    command.show(report, [Section("The sweep has ended.")], err=False)
+    terminal.show(report, [Section("The sweep has ended.")], err=False)
     printed = capsys.readouterr().out
     assert "shop.py:2" in printed
     assert ("other.py:9" not in printed) == is_interrupted
@@ -333,9 +333,9 @@ def test_rows_without_a_result_are_omitted_only_after_ctrl_c(is_interrupted, cap
 
 
 def test_a_first_run_that_fails_without_any_call_is_told_where_the_cluster_is(monkeypatch):
-    monkeypatch.setattr(command, "why_no_calls", lambda report: "let the program connect to KVNODE_URL")
+    monkeypatch.setattr(driver, "why_no_calls", lambda report: "let the program connect to KVNODE_URL")
     sweep = SimpleNamespace(failed_without_fault=Run(None, [], exit_code=1))
-    reason = command._obstacle(sweep, SimpleNamespace(runs=1, first_report=object()), "shop.py").reason
+    reason = driver._obstacle(sweep, SimpleNamespace(runs=1, first_report=object()), "shop.py").reason
     assert reason.startswith("No call reached the temporary cluster: let the program connect to KVNODE_URL.")
     assert "--config" in reason
 

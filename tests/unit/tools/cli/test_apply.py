@@ -18,8 +18,8 @@ from kvnode.config import StoreConfig, store_tables
 from kvnode.core.store_record import differences
 from kvnode.tools.admin import consequences, output, probe
 from kvnode.tools.cli.apply import ApplyRunner
+from kvnode.tools.cli.change_runner import ChangeRequest
 from kvnode.tools.cli.options import ClusterOptions
-from kvnode.tools.cli.ring import ChangeRequest
 
 
 def file(weight=1.0, **stores):

@@ -13,7 +13,7 @@ from kvclient.wire import client_messages as m
 from kvnode.local import saved_config, statefile
 from kvnode.tools.admin import pending_edits, probe
 from kvnode.tools.admin.target import Target
-from kvnode.tools.cli.ring import ChangeRequest, ChangeRunner
+from kvnode.tools.cli.change_runner import ChangeRequest, ChangeRunner
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from support.scripted_cluster import ScriptedCluster
 
 from kvnode.tools.bulk.importing import importer
+from kvnode.tools.bulk.importing.report import Report
 from kvnode.tools.cli.import_ import import_
 
 
@@ -52,7 +53,7 @@ async def test_first_write_in_the_url_does_not_keep_an_import_from_overwriting(c
 @pytest.mark.parametrize(("options", "timeout_s"), [((), 90), (("--timeout", "5"), 5)])
 def test_the_url_gives_the_default_timeout_but_does_not_weaken_the_writes(monkeypatch, options, timeout_s):
     jobs = []
-    monkeypatch.setattr(importer, "run_import", lambda job, _: jobs.append(job) or importer.Report(job.store))
+    monkeypatch.setattr(importer, "run_import", lambda job, _: jobs.append(job) or Report(job.store))
     CliRunner().invoke(
         import_, ["-", *options], env={"KVNODE_URL": "kvnode://127.0.0.1:1?timeout=90&consistency=eventual"}
     )

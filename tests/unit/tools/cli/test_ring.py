@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from kvnode.server import messages as m
-from kvnode.tools.cli import ring
-from kvnode.tools.cli.ring import ChangeRequest
-from kvnode.tools.cli.status import new_candidates, with_role
+from kvnode.tools.cli import change_runner, ring
+from kvnode.tools.cli.change_runner import ChangeRequest
+from kvnode.tools.cli.status_report import new_candidates, with_role
 
 
 def node(name: str, state: str = "serving", *, stays: bool = True) -> dict[str, Any]:
@@ -55,8 +55,8 @@ def test_a_plan_shows_how_much_data_each_node_receives() -> None:
         node("n1"), node("n2"), node("n3", "joining"), is_joint=True, what="n3 joins", gets={"n3": 4}, progress=held
     )
     before = stats(node("n1"), node("n2"))
-    assert ring.plan_text(before, planned) == "ring 7: n3 joins; n3 receives 4 of 8 partitions, about 4.0 MiB"
-    assert ring.plan_text(planned, before) == "ring 7: n1, n2 (reverts to the previous ring)"
+    assert change_runner.plan_text(before, planned) == "ring 7: n3 joins; n3 receives 4 of 8 partitions, about 4.0 MiB"
+    assert change_runner.plan_text(planned, before) == "ring 7: n1, n2 (reverts to the previous ring)"
 
 
 def test_a_plan_does_not_count_a_node_that_is_down_as_empty() -> None:
@@ -64,7 +64,7 @@ def test_a_plan_does_not_count_a_node_that_is_down_as_empty() -> None:
     held = {name: {"bytes": 4 << 20} for name in ("n1", "n2")}
     nodes = node("n1"), node("n2"), node("n3", "dead", stays=False), node("n3", "joining")
     planned = stats(*nodes, is_joint=True, what="n3 is replaced", gets={"n3": 4}, progress=held)
-    assert ring.plan_text(before, planned).endswith("n3 receives 4 of 8 partitions, about 4.0 MiB")
+    assert change_runner.plan_text(before, planned).endswith("n3 receives 4 of 8 partitions, about 4.0 MiB")
 
 
 @pytest.mark.parametrize(
@@ -102,8 +102,14 @@ def test_a_new_node_is_distinguished_from_a_member_with_a_new_disk() -> None:
 def test_progress_shows_the_overall_percentage_and_the_first_blocker() -> None:
     progress = {"n1": {"have": 3, "wanted": 4}, "n2": {"have": 0, "wanted": 2}}
     moving = stats(progress=progress, waits_for=["n1 is not responding", "n2 has 0 of 2 partitions"])
-    assert (ring.percent_done(moving), ring.reasons(moving)) == (50, "n1 is not responding, and 1 more")
-    assert (ring.percent_done(stats()), ring.reasons(stats())) == (0, "the next ring is being decided")
+    assert (change_runner.percent_done(moving), change_runner.reasons(moving)) == (
+        50,
+        "n1 is not responding, and 1 more",
+    )
+    assert (change_runner.percent_done(stats()), change_runner.reasons(stats())) == (
+        0,
+        "the next ring is being decided",
+    )
 
 
 @pytest.mark.parametrize(
@@ -117,5 +123,5 @@ def test_progress_shows_the_overall_percentage_and_the_first_blocker() -> None:
     ],
 )
 def test_giving_up_a_disk_warns_of_lost_writes(change: ChangeRequest, state: str, warns: bool) -> None:
-    warning = ring.loss_warning(change, stats(node("n1"), node("n2", state, stays=False)))
+    warning = change_runner.loss_warning(change, stats(node("n1"), node("n2", state, stays=False)))
     assert ("writes held only by the lost disk of n2 are gone" in warning) == warns

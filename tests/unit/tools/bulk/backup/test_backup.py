@@ -22,6 +22,7 @@ from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import jsonl
 from kvnode.tools.bulk.backup import archive, backup
 from kvnode.tools.bulk.importing import importer
+from kvnode.tools.bulk.importing.report import Report
 from kvnode.tools.bulk.restore import restore
 
 
@@ -46,7 +47,7 @@ async def take_backup(kv: kvclient.Kv, file: Path) -> dict[str, Any]:
     return {line.key: line.value for line in map(jsonl.parse, gzip.decompress(file.read_bytes()).splitlines()) if line}
 
 
-async def restored(cluster: Any, file: Path) -> importer.Report:
+async def restored(cluster: Any, file: Path) -> Report:
     job = importer.ImportJob(str(file), "default", True, 5.0, "strong", 1, False, None, again=False)
     target, data = (
         Target(parse_seeds([node.address for node in cluster.nodes]).addresses, ()),

@@ -15,6 +15,7 @@ from kvclient.errors import AccessDenied, OutcomeUnknown, QuorumUnreachable
 from kvclient.net.addressing.addresses import parse_seeds
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk.importing import importer, seen_keys
+from kvnode.tools.bulk.importing.report import USAGE, Report
 
 
 def own_lines(keys: str) -> str:
@@ -37,7 +38,7 @@ async def run(
     concurrency: int = 1,
     timeout: float = 5.0,
     **prefixes: str,
-) -> importer.Report:
+) -> Report:
     job = importer.ImportJob(str(file), "default", True, timeout, "strong", concurrency, keep_going, None, again=False)
     target = Target(parse_seeds([node.address for node in cluster.nodes]).addresses, ())
     return await asyncio.to_thread(importer.run_import, job._replace(**prefixes), target)
@@ -123,7 +124,7 @@ async def test_an_unknown_outcome_after_a_lost_quorum_is_retried_until_the_timeo
 
 @pytest.mark.parametrize(("kind", "code", "verdict"), [("doubts", 0, "may be incomplete"), ("gaps", 2, "incomplete")])
 def test_only_data_that_is_known_to_be_missing_fails_an_import(kind: str, code: int, verdict: str) -> None:
-    report = importer.Report("default", is_complete=True, **{kind: ["a cause"]})
+    report = Report("default", is_complete=True, **{kind: ["a cause"]})
     assert (report.exit_code, report.stats()["complete"]) == (code, not code)
     assert f"; {verdict}: a cause" in report.conclude()
 
@@ -132,7 +133,7 @@ async def test_truncated_input_is_incomplete_even_with_keep_going(cluster: Scrip
     file = tmp_path / "data.json"
     file.write_text('[{"key": "a", "value": 1},\n{"key": 2},\n{"key": "c", "val')
     report = await run(cluster, file, keep_going=True)
-    assert (report.written, report.bad, report.is_complete, report.exit_code) == (1, 2, False, importer.USAGE)
+    assert (report.written, report.bad, report.is_complete, report.exit_code) == (1, 2, False, USAGE)
     assert [problem.partition(":")[0] for problem in report.problems] == ["line 2, record 2", "line 3"]
 
 
@@ -140,7 +141,7 @@ async def test_truncated_input_is_incomplete_even_with_keep_going(cluster: Scrip
 async def test_a_refused_file_leaves_no_progress_file(cluster: ScriptedCluster, tmp_path: Path, text: str) -> None:
     file = tmp_path / "data"
     file.write_text(text)
-    assert (await run(cluster, file)).exit_code == importer.USAGE
+    assert (await run(cluster, file)).exit_code == USAGE
     assert not file.with_suffix(".kvnode-import").exists()
 
 

@@ -22,8 +22,9 @@ from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import jsonl
 from kvnode.tools.bulk.backup import archive, declare
 from kvnode.tools.bulk.importing import importer
+from kvnode.tools.bulk.restore.part import Part, PartReport
 from kvnode.tools.bulk.restore.preview import preview
-from kvnode.tools.bulk.restore.restore_part import Part, PartReport, restore_part
+from kvnode.tools.bulk.restore.restore_part import restore_part
 from kvnode.tools.bulk.restore.sorted_part import sorted_part
 from kvnode.tools.cli import bulk
 
