@@ -16,7 +16,7 @@ from kvclient.testing import Simulator
 from kvnode.config import local
 from kvnode.tools.bulk.importing import checkpoint, expired_keys, formats, importer
 from kvnode.tools.bulk.importing.checkpoint import Checkpoint, Source
-from kvnode.tools.bulk.importing.tables import Columns
+from kvnode.tools.bulk.importing.columns import Columns
 
 CONFIG = replace(local(3), partitions=4)
 SOURCE = Source("", 0, "default", "strong", {})

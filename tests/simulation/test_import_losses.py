@@ -15,7 +15,7 @@ import kvclient
 from kvnode.config import StoreConfig, local
 from kvnode.tools.bulk.importing import formats, importer, seen_keys
 from kvnode.tools.bulk.importing.checkpoint import Checkpoint, Source
-from kvnode.tools.bulk.importing.tables import Columns
+from kvnode.tools.bulk.importing.columns import Columns
 
 _ONE = local(1)
 CONFIG = replace(

@@ -20,6 +20,9 @@ STATUS_MODULES = (
     "admin/store_summary.py",
     "admin/survival.py",
     "cli/status.py",
+    "cli/status_query.py",
+    "cli/status_report.py",
+    "cli/status_table.py",
 )
 MESSAGES = (
     "the host of ADDRESS does not resolve",

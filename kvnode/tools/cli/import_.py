@@ -207,7 +207,8 @@ def import_(
     except that a repeated key gets its last value. The exit code is 2 if entries were invalid or the input is known to
     lack data, 4 if writes were rejected, and 5 if the outcome of some writes is unknown.
     """
-    from kvnode.tools.bulk.importing import formats, importer, tables
+    from kvnode.tools.bulk.importing import formats, importer
+    from kvnode.tools.bulk.importing.columns import Columns
 
     if expiry_column is not None and expiry_column.casefold() in map(str.casefold, data_column):
         raise click.UsageError(
@@ -216,7 +217,7 @@ def import_(
         )
     timeout_s = cluster.timeout or cluster.target.options.get("timeout", importer.TIMEOUT_S)
     is_store_given = click.get_current_context().get_parameter_source("store") is ParameterSource.COMMANDLINE
-    columns = tables.Columns(
+    columns = Columns(
         keys=tuple(dict.fromkeys(key_column)),
         values=value_column,
         has_header=not no_header,

@@ -21,12 +21,13 @@ from typing import IO, NamedTuple
 
 from kvclient import InvalidRequest
 from kvnode.tools.bulk import jsonl
-from kvnode.tools.bulk.importing import dynamodb, streams, tables
+from kvnode.tools.bulk.importing import dynamodb, streams, table_header
+from kvnode.tools.bulk.importing.columns import Columns
 from kvnode.tools.bulk.importing.json_formats import JsonReader
 from kvnode.tools.bulk.importing.json_records import RecordParser
 from kvnode.tools.bulk.importing.json_stream import first_object
 from kvnode.tools.bulk.importing.streams import Entry, Text
-from kvnode.tools.bulk.importing.tables import Columns, TableReader
+from kvnode.tools.bulk.importing.tables import TableReader
 
 _UNTYPED_FORMATS = ("consul", "etcd")
 """The JSON formats whose values are bytes, to which `--as` gives a type."""
@@ -162,11 +163,13 @@ def _read_json(
 
 
 def _read_table(text: Text, options: ReadOptions, value_bytes_max: int, note: Callable[[str], None]) -> Input:
-    text = streams.with_longer_head(text, tables.HEADER_BYTES_MAX)
-    header = tables.find_header(text.head, _delimiters(options), options.columns)
+    text = streams.with_longer_head(text, table_header.HEADER_BYTES_MAX)
+    header = table_header.find_header(text.head, _delimiters(options), options.columns)
     table = TableReader(header, options.columns, value_bytes_max, options.kind, note)
     found = "tsv" if header.delimiter == "\t" else "csv"
-    separated = "TSV" if found == "tsv" else f"CSV with {tables.DELIMITERS.get(header.delimiter, header.delimiter)}"
+    separated = (
+        "TSV" if found == "tsv" else f"CSV with {table_header.DELIMITERS.get(header.delimiter, header.delimiter)}"
+    )
     description = f"{separated}, {table.describe()}"
     return Input(table.entries(text.stream), found, description, advise_on_repeats=table.advise_on_repeats)
 
@@ -174,7 +177,7 @@ def _read_table(text: Text, options: ReadOptions, value_bytes_max: int, note: Ca
 def _delimiters(options: ReadOptions) -> str:
     """Return the characters among which the delimiter of a table is detected, unless the user has named it."""
     if options.format != "tsv":
-        return "".join(tables.DELIMITERS)
+        return "".join(table_header.DELIMITERS)
     if options.columns.delimiter not in (None, "\t"):
         raise InvalidRequest("--format tsv means that tabs are the delimiter; omit it or --delimiter")
     return "\t"

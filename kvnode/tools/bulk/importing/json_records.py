@@ -12,8 +12,8 @@ from kvclient import InvalidRequest
 from kvclient.content import raw_json_at
 from kvnode.tools.bulk import jsonl
 from kvnode.tools.bulk.importing import expiry, json_stream, streams
+from kvnode.tools.bulk.importing.columns import Columns, advice_for_repeats, join_key
 from kvnode.tools.bulk.importing.json_stream import JsonStream
-from kvnode.tools.bulk.importing.tables import Columns, advice_for_repeats, join_key
 from kvnode.tools.bulk.jsonl import Line
 
 _MEMBERS_MAX = 100_000

@@ -19,10 +19,10 @@ from hypothesis import strategies as st
 from kvclient.content import decode, encode
 from kvclient.errors import InvalidRequest
 from kvnode.tools.bulk import jsonl
-from kvnode.tools.bulk.importing import formats, streams, tables
+from kvnode.tools.bulk.importing import formats, streams, table_header
+from kvnode.tools.bulk.importing.columns import Columns
 from kvnode.tools.bulk.importing.formats import ReadOptions
 from kvnode.tools.bulk.importing.json_stream import JsonStream, check_line_size, check_size
-from kvnode.tools.bulk.importing.tables import Columns
 from kvnode.tools.cli.transact import parse_operations
 
 LIMIT = 1 << 16
@@ -243,7 +243,7 @@ def test_empty_rows_are_skipped_in_a_table_without_a_header() -> None:
 
 @pytest.mark.slow
 def test_a_header_of_the_maximum_width_is_read_whole() -> None:
-    names = [f"column{at}" for at in range(tables.COLUMNS_MAX - 1)]
+    names = [f"column{at}" for at in range(table_header.COLUMNS_MAX - 1)]
     assert values(f"key,{','.join(names)}\nk{',x' * len(names)}\n") == {"k": dict.fromkeys(names, "x")}
 
 
@@ -794,8 +794,8 @@ def test_expires_at_can_mean_never_without_the_option(form, time):
     assert [line.expires_ms for line in read(form % time)[1]] == [jsonl.NEVER]
 
 
-@pytest.mark.parametrize("delimiter", tables.DELIMITERS)
-@pytest.mark.parametrize("other", tables.DELIMITERS)
+@pytest.mark.parametrize("delimiter", table_header.DELIMITERS)
+@pytest.mark.parametrize("other", table_header.DELIMITERS)
 @pytest.mark.parametrize("text", ["tea_4.50", 'a "b"_c_d_e', "tea\nkey_value\n"])
 def test_quoted_text_never_decides_the_delimiter(delimiter, other, text):
     text, file = text.replace("_", other), io.StringIO()

@@ -12,9 +12,9 @@ from click.testing import CliRunner
 
 from kvnode.local.plan import free_ports
 from kvnode.tools.bulk.importing import late_expiry, streams
+from kvnode.tools.bulk.importing.columns import Columns
 from kvnode.tools.bulk.importing.expiry import UnexplainedExpiry
 from kvnode.tools.bulk.importing.formats import ReadOptions
-from kvnode.tools.bulk.importing.tables import Columns
 from kvnode.tools.cli.app import cli
 
 RECORDS = [{"id": "a", "note": "x" * streams.CHUNK_BYTES}, {"invalid": 1}, {"id": "b", "ttl": 1}]
