@@ -29,7 +29,7 @@ from support.purge_steps import (
 from support.world import World, name_of
 
 from kvnode.server import messages as m
-from kvnode.server.repair.anti_entropy.responder import Delivery
+from kvnode.server.repair.transfer import Delivery
 from scripts.harness.simulator.mutants import hints, purge, repair, rounds
 
 
@@ -295,10 +295,10 @@ def a_repair_that_waits_does_not_outlive_a_purge() -> None:
     write(world, b"old", a)
     settle(world)
     replies, node = catch(world, m.RecordsReply, target=b), world.hosts[b].node
-    responder, rpc = node.background.responder, node.rpcs.begin()
+    transfer, rpc = node.background.transfer, node.rpcs.begin()
     first_batch = [world.row_key("other")] * m.RECORDS_MAX
-    records = list(responder.read_records([*first_batch, world.row_key("k")]))
-    rpc.run(responder.send(Delivery(rpc, c), records, world.hosts[b].clock.monotonic_s()))
+    records = list(transfer.read_records([*first_batch, world.row_key("k")]))
+    rpc.run(transfer.send(Delivery(rpc, c), records, world.hosts[b].clock.monotonic_s()))
     world.write("k", None, a)
     world.run(GRACE_S + 10.0)
     assert absent_everywhere(world), "the tombstone is still there"

@@ -14,19 +14,19 @@ from kvnode.core.membership import ChangeRejected, Epoch
 from kvnode.server.cluster.view import changing_voters
 
 
-def check_can_start(joint: Epoch, up: Container[str], repair: str) -> None:
+def check_can_start(joint: Epoch, up: Container[str], repair_command: str) -> None:
     """Raise ChangeRejected unless the change in `joint` can finish with its new nodes and the members in `up`.
 
-    `repair` is the requested command if that removes or replaces a lost node, and otherwise "".
+    `repair_command` is the requested command if that removes or replaces a lost node, and otherwise "".
     """
     _check_keys_keep_a_replica(joint)
     absent = [node for node in joint.ring.nodes if node.node_id not in joint.dead and node.id not in up]
     names = [node.id for node in absent]
     if _can_finish(joint, names):
         return
-    if repair:
+    if repair_command:
         action = "run"
-        command = repair
+        command = repair_command
         also_dead = names
     else:
         action = f"first start {names[0]} on an empty data directory and run"

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from typing import Final
 
+from kvnode.core.quorum import Voters
 from kvnode.server.cluster.view import View
 
 STREAMS_PER_NODE: Final = 8
@@ -35,26 +36,28 @@ class StreamOrder:
         self.batches = 0
         """The number of batches that have been streamed, without repetitions."""
         self._reached: dict[tuple[int, int], bytes] = {}
-        self._empty: dict[int, int] = {}
+        """The start of the furthest batch that has been streamed, by partition and receiver."""
+        self._new_replicas: dict[int, int] = {}
         """Maps each partition to the bitmask of the new replicas to which it must still be streamed.
 
         The partition is streamed to its existing replicas only after those.
         """
-        self._staying: dict[int, list[int]] = {}
-        sent = [
-            (view.preference[partition].index(view.local), partition, voters)
-            for partition in range(view.partitions)
-            if (voters := [it.voters for it in view.placements(partition) if it.voters.members & view.local_bit])
-        ]
-        for _, partition, voters in sorted(sent):
-            receivers = [index for index in view.others if any(it.joining >> index & 1 for it in voters)]
-            self.unsent.update(receivers)
-            empty = [index for index in receivers if any(it.joining_only >> index & 1 for it in voters)]
-            if empty:
-                self._empty[partition] = sum(1 << index for index in empty)
-                self._staying[partition] = [index for index in receivers if index not in empty]
-            for index in empty or receivers:
-                self.ready[index].append(partition)
+        self._existing_replicas: dict[int, list[int]] = {}
+        """Maps each such partition to the replicas that already have it, and whose streams wait."""
+        own = [partition for partition in range(view.partitions) if _own_voters(view, partition)]
+        for partition in sorted(own, key=lambda partition: view.preference[partition].index(view.local)):
+            self._plan(view, partition)
+
+    def _plan(self, view: View, partition: int) -> None:
+        voters = _own_voters(view, partition)
+        receivers = [index for index in view.others if any(each.joining >> index & 1 for each in voters)]
+        self.unsent.update(receivers)
+        new = [index for index in receivers if any(each.joining_only >> index & 1 for each in voters)]
+        if new:
+            self._new_replicas[partition] = sum(1 << index for index in new)
+            self._existing_replicas[partition] = [index for index in receivers if index not in new]
+        for index in new or receivers:
+            self.ready[index].append(partition)
 
     def note_batch(self, partition: int, index: int, start: bytes) -> None:
         """Record that node `index` has the batch of `partition` that begins at the row key `start`."""
@@ -68,10 +71,15 @@ class StreamOrder:
         Once no new replica is waiting for the partition, it is queued for streaming to its existing replicas. Returns
         the indexes of the replicas for which this call queued it, which may be none.
         """
-        if left := self._empty.pop(partition, 0) & ~(1 << index):
-            self._empty[partition] = left
+        if left := self._new_replicas.pop(partition, 0) & ~(1 << index):
+            self._new_replicas[partition] = left
             return []
-        staying = self._staying.pop(partition, [])
+        staying = self._existing_replicas.pop(partition, [])
         for other in staying:
             self.ready[other].appendleft(partition)  # the sooner it follows, the fewer writes make its digests differ
         return staying
+
+
+def _own_voters(view: View, partition: int) -> list[Voters]:
+    """Return the replica sets of a partition's stores that include this node in the old ring."""
+    return [each.voters for each in view.placements(partition) if each.voters.members & view.local_bit]

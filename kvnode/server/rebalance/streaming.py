@@ -7,15 +7,15 @@ decides it first. Writes from before the ring was adopted must be on disk when t
 partition, the new replica durably records that it has everything from this sender.
 
 After the change, a former replica removes its rows in batches. It may hold the only copy of an eventual write, so it
-first sends each such write to the current replicas that lack it. A node that gains a range starts by dropping any rows
-left from an earlier ring, because those keys may have been deleted since.
+first passes each batch to `handover`. A node that gains a range starts by dropping any rows left from an earlier ring,
+because those keys may have been deleted since.
 
 `reconfiguration` decides when the next ring takes effect.
 """
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import closing
 from enum import Enum, auto
@@ -29,32 +29,35 @@ from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.core.fingerprint import split_fingerprints
 from kvnode.core.marks import mark
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result
-from kvnode.core.model.record import NO_ENTRY, Entry, KeyState
+from kvnode.core.model.record import NO_ENTRY, KeyState
 from kvnode.core.model.row_key import PARTITION_BYTES, partition_end, partition_of, partition_prefix
 from kvnode.core.model.version import is_ballot
 from kvnode.core.quorum import Voters
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.repair_budget import RepairBudget
-from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
+from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.view import EPOCH, RING_PREFIX, Placement
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.rebalance.batches import Batch, Batches, Selection, digest_of_records
+from kvnode.server.rebalance.handover import CHECK_S, Handover
 from kvnode.server.rebalance.stream_order import STREAMS_PER_NODE, StreamOrder
-from kvnode.server.repair.anti_entropy.responder import REPLY_TIMEOUT_S, Delivery, Responder
 from kvnode.server.repair.slices import WAIT_S_MAX
+from kvnode.server.repair.transfer import Delivery, RecordTransfer
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Clock
 from kvnode.server.storage.engine import Engine
 
-_HANDED: Final = "handed/"
-_LEFT: Final = "left"
+_STREAMED_META: Final = "handed/"
+"""The prefix of the metadata keys that record, for each partition, which senders have streamed all of it."""
+_CLEANED_UP_META: Final = "left"
 """The storage metadata key for the number of the latest ring whose cleanup has finished.
 
 The cleanup drops the rows that this node no longer replicates.
 """
-_ENTERED: Final = "entered"
+_ENTERED_META: Final = "entered"
+"""The metadata key for the number of the latest ring for which this node has dropped its leftover rows."""
 NO_EPOCH: Final = 0
 """Epoch number of a node that is not participating in any ring."""
 _ROWS: Final = 128
@@ -70,11 +73,6 @@ The other senders are told to wait, so that the records are not sent twice.
 _FIRST_RETRY_S: Final = 0.02
 _RETRY_S: Final = 0.25
 _MOSTLY_LACKING: Final = 8
-_CHECK_S: Final = 1.0
-"""How long a former replica waits for the current replicas to say which of its eventual writes they already have.
-
-Without their replies, it sends them all of those writes.
-"""
 _UNDECIDED_S: Final = 0.02
 _STAGGER_S: Final = 0.2
 """Delay between the attempts of a key's replicas to decide one undecided Paxos proposal.
@@ -101,7 +99,7 @@ class Streaming:
         engine: Engine,
         registers: Registers,
         acceptor: Acceptor,
-        responder: Responder,
+        transfer: RecordTransfer,
         strong: Strong,
         budget: RepairBudget,
         clock: Clock,
@@ -111,11 +109,12 @@ class Streaming:
         self._engine = engine
         self._registers = registers
         self._acceptor = acceptor
-        self._responder = responder
+        self._transfer = transfer
         self._strong = strong
         self._budget = budget
         self._clock = clock
         self._batches = Batches(self._view, registers)
+        self._handover = Handover(self._view, clock)
         self._filling: dict[int, tuple[int, float]] = {}
         """Maps each partition that this node is receiving to a tuple of its sender's index and a monotonic time.
 
@@ -156,21 +155,21 @@ class Streaming:
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
-        return {m.PartitionStreamed: self.on_handed, m.CheckRows: self.on_check}
+        return {m.PartitionStreamed: self.on_partition_streamed, m.CheckRows: self.on_check}
 
     def start(self) -> None:
         """Resume the streaming or cleanup that a previous process left unfinished."""
-        for name, row in self._engine.scan_meta(_HANDED):
+        for name, row in self._engine.scan_meta(_STREAMED_META):
             epoch, senders = msgpack.unpackb(row)
             if epoch == self._view.epoch:
-                self._durable[int(name[len(_HANDED) :])] = {
+                self._durable[int(name[len(_STREAMED_META) :])] = {
                     sender: Ballot(promised) for sender, promised in senders.items()
                 }
         self._received = dict(self._durable)
         self._expect()
         if self._view.membership.is_joint:
             self._registers.when_written(partial(self._begin, self._view.epoch))
-        elif self._view.membership.number > EPOCH and self._engine.load_meta(_LEFT) != self._ring_number:
+        elif self._view.membership.number > EPOCH and self._engine.load_meta(_CLEANED_UP_META) != self._ring_number:
             self._start_cleanup()
 
     # -- ring changes
@@ -185,7 +184,7 @@ class Streaming:
         number = self._view.membership.number
         ring_number = self._ring_number
         is_new = any(self._is_new_to_some(partition) for partition in range(view.partitions))
-        if not is_new or self._engine.load_meta(_ENTERED) == ring_number:
+        if not is_new or self._engine.load_meta(_ENTERED_META) == ring_number:
             callback()
             return
         view.epoch = NO_EPOCH
@@ -197,7 +196,7 @@ class Streaming:
 
         def on_cleared() -> None:
             self._registers.deltas.remove_superseded()  # after a crash, an old delta could match a kept write (R95)
-            self._engine.put_meta(_ENTERED, ring_number, sync=True, callback=on_durable)
+            self._engine.put_meta(_ENTERED_META, ring_number, sync=True, callback=on_durable)
 
         def begin() -> None:
             if view.membership.number == number:
@@ -227,7 +226,7 @@ class Streaming:
         replicates.
         """
         for partition in self._received:
-            self._engine.remove_meta(f"{_HANDED}{partition}", sync=False, callback=None)
+            self._engine.remove_meta(f"{_STREAMED_META}{partition}", sync=False, callback=None)
         self._durable.clear()
         self._received.clear()
         self._sent.clear()
@@ -344,7 +343,7 @@ class Streaming:
                 summary = self._batches.remember(start, selection, batch)
             held = b""
             if summary.digest:
-                reply = yield from self._responder.request(delivery, m.CheckRows, [], start, summary.digest)
+                reply = yield from self._transfer.request(delivery, m.CheckRows, [], start, summary.digest)
                 if not isinstance(reply, m.Digest):
                     is_busy = isinstance(reply, m.Refused) and reply.code == codes.BUSY
                     return _Outcome.BUSY if is_busy else _Outcome.FAILED
@@ -362,7 +361,7 @@ class Streaming:
         if self._may_have_restarted(delivery.index, losses):
             mark("partition-streamed-again")
             return _Outcome.FAILED
-        reply = yield from self._responder.request(delivery, m.PartitionStreamed, partition, promised)
+        reply = yield from self._transfer.request(delivery, m.PartitionStreamed, partition, promised)
         return _Outcome.DONE if isinstance(reply, m.RecordsReply) else _Outcome.FAILED
 
     def _may_have_restarted(self, index: int, losses: int) -> bool:
@@ -378,16 +377,22 @@ class Streaming:
         During a membership change, these are the keys that `sender` replicates in the old ring and `receiver`
         replicates in the new ring. Afterwards, they are the keys that `receiver` replicates and `sender` does not.
         """
+        sender_bit = 1 << sender
+        receiver_bit = 1 << receiver
         if self._view.membership.is_joint:
-            return self._batches.select(partition, lambda it: bool(it.members >> sender & it.joining >> receiver & 1))
-        return self._batches.select(partition, lambda it: bool(~it.members >> sender & it.members >> receiver & 1))
+            return self._batches.select(
+                partition, lambda it: bool(it.members & sender_bit and it.joining & receiver_bit)
+            )
+        return self._batches.select(
+            partition, lambda it: bool(it.members & receiver_bit and not it.members & sender_bit)
+        )
 
     def _read(self, rpc: Rpc, start: bytes, selection: Selection) -> Waiting[Batch | None]:
         """Read a batch of rows once the repair rate limit allows it, and wait until its Paxos proposals are decided.
 
         Returns None if the ring changes meanwhile.
         """
-        yield from self._responder.pace(0, 0)
+        yield from self._transfer.pace(0, 0)
         began_s = self._clock.monotonic_s()
         batch = self._batches.read(start, selection)
         self._budget.rest_after(began_s)
@@ -407,11 +412,11 @@ class Streaming:
         """
         if len(held) * _MOSTLY_LACKING < len(batch.fingerprints):
             held = set()
-        records = batch.records(held, False)
-        settled = batch.records(held, True)
-        if not (yield from self._responder.stream(delivery, settled, are_settled=True)):
+        records = batch.records(held, is_settled=False)
+        settled = batch.records(held, is_settled=True)
+        if not (yield from self._transfer.stream(delivery, settled, are_settled=True)):
             return False
-        return (yield from self._responder.stream(delivery, records, are_settled=False))
+        return (yield from self._transfer.stream(delivery, records, are_settled=False))
 
     def _decide(self, rpc: Rpc, undecided: dict[bytes, Ballot]) -> Waiting[bool]:
         """Wait until the Paxos proposals in `undecided` are decided. Returns False if the ring changes first.
@@ -431,11 +436,12 @@ class Streaming:
             if not left:
                 return True
             periods = (self._clock.monotonic_s() - since_s) / _STAGGER_S
-            begun = sum(
-                self._strong.resolve(key, placement, ACCEPT_AGAIN, results.put)
-                for key in left
-                if periods > 1 + (placement := self._view.of_key(key)).owners.index(self._view.local)
-            )
+            begun = 0
+            for key in left:
+                placement = self._view.of_key(key)
+                is_own_turn = periods > 1 + placement.owners.index(self._view.local)
+                if is_own_turn and self._strong.resolve(key, placement, ACCEPT_AGAIN, results.put):
+                    begun += 1
             for _ in range(begun):
                 yield from results.get_before_deadline()
             yield from sleep(_UNDECIDED_S)
@@ -448,8 +454,8 @@ class Streaming:
 
         Reply with the same digest if they match, and otherwise with a hash of each local key in the batch.
         """
-        # A stream waits long for the reply, but after the change a former replica gives up after `_CHECK_S`.
-        wait_s_max = WAIT_S_MAX if self._view.membership.is_joint else _CHECK_S / 2
+        # A stream waits long for the reply, but after the change a former replica gives up after `CHECK_S`.
+        wait_s_max = WAIT_S_MAX if self._view.membership.is_joint else CHECK_S / 2
         self._check(link, message, self._clock.monotonic_s() + wait_s_max)
 
     def _check(self, link: Link, message: m.CheckRows, waits_until_s: float) -> None:
@@ -475,7 +481,7 @@ class Streaming:
             if self._batches.remember(start, selection, batch).digest != digest:
                 digest = b"".join(batch.fingerprints.values())
             self._budget.rest_after(began_s)
-        self._responder.reply(link, m.Digest(number, digest), len(digest), 0)
+        self._transfer.reply_when_allowed(link, m.Digest(number, digest), len(digest), 0)
 
     def _check_again(self, link: Link, message: m.CheckRows, waits_until_s: float) -> None:
         if link.is_open and not self._rpcs.is_stopped:
@@ -505,7 +511,7 @@ class Streaming:
         the next sender can skip the batch.
         """
         fields = message.fields
-        if not self._responder.on_records(link, message) or not fields:
+        if not self._transfer.on_records(link, message) or not fields:
             return
         partition = partition_of(fields[0])
         if partition not in self._new:
@@ -520,7 +526,7 @@ class Streaming:
         if epoch == self._view.epoch:
             self._batches.note_held(digest)
 
-    def on_handed(self, link: Link, message: m.PartitionStreamed) -> None:
+    def on_partition_streamed(self, link: Link, message: m.PartitionStreamed) -> None:
         """Durably record that an old replica has finished streaming a partition to this node, then acknowledge it."""
         number = message.number
         partition = message.partition
@@ -542,7 +548,7 @@ class Streaming:
                 self._durable[partition] = received
             link.send(m.RecordsReply(number, 0))
 
-        self._engine.put_meta(f"{_HANDED}{partition}", row, sync=True, callback=on_durable)
+        self._engine.put_meta(f"{_STREAMED_META}{partition}", row, sync=True, callback=on_durable)
 
     def progress(self) -> tuple[int, int]:
         """Return the number of partitions received completely, and the total number to receive."""
@@ -627,7 +633,7 @@ class Streaming:
                 began_s = self._clock.monotonic_s()
                 batch = self._batches.read(start, selection)
                 self._budget.rest_after(began_s)
-                yield from self._hand_over(rpc, number, start, batch)
+                yield from self._handover.send(rpc, number, start, batch)
                 if self._view.membership.number != number:
                     return
                 began_s = self._clock.monotonic_s()
@@ -642,53 +648,13 @@ class Streaming:
             if selection is None:
                 self._emptied.add(partition)
         if not self.leaving and self._view.membership.number == number:
-            self._engine.put_meta(_LEFT, self._ring_number, sync=False, callback=None)
+            self._engine.put_meta(_CLEANED_UP_META, self._ring_number, sync=False, callback=None)
 
     def _pause(self) -> Steps:
         """Pause between two batches of row removals, until the repair budget allows more and the log has room."""
         yield from sleep(0.0)
         while wait_s := self._budget.rest_s() or (0.0 if self._engine.groups.has_spare_room else _PAUSE_S):
             yield from sleep(wait_s)
-
-    def _hand_over(self, rpc: Rpc, number: int, start: bytes, batch: Batch) -> Steps:
-        """Send a batch's eventual writes to their current replicas, retrying until a majority has stored each write.
-
-        Stops early if this node's ring is no longer ring `number`.
-        """
-        for entries in self._by_owners(batch):
-            for key in (yield from self._find_held(rpc, start, batch, entries)):
-                del entries[key]
-            for some in _in_messages(entries):
-                left = some
-                while left and self._view.membership.number == number:
-                    left = yield from self._return_entries(rpc, left)
-                    if left:
-                        yield from sleep(_RETRY_S)
-
-    def _find_held(self, rpc: Rpc, start: bytes, batch: Batch, entries: dict[bytes, Entry]) -> Waiting[list[bytes]]:
-        """Return the keys of the eventual writes in `entries` that need not be handed over to their replicas (R143).
-
-        A write need not be handed over if a majority of its replicas report the same state of the key as this node.
-        """
-        placement = rpc.place(next(iter(entries)))
-        asked = placement.others
-        majority = len(placement.owners) // 2 + 1
-        digest = batch.summarize().digest
-        if placement.voters.joining or len(asked) < majority:
-            return []
-        rpc.send(asked, self._clock.monotonic_s() + _CHECK_S, m.CheckRows, [], start, digest)
-        whole = 0
-        holders = Counter[bytes]()
-        for _ in asked:
-            _, reply = yield NEXT_REPLY
-            if isinstance(reply, m.Digest) and reply.digest == digest:
-                whole += 1
-            elif isinstance(reply, m.Digest):
-                holders.update(split_fingerprints(reply.digest))
-            if whole >= majority:
-                mark("handover-not-needed")
-                return list(entries)
-        return [key for key in entries if whole + holders[batch.fingerprints[key]] >= majority]
 
     def _leftover_rows(self, partition: int) -> Generator[list[tuple[bytes, KeyState]]]:
         """Yield, in batches, the rows from earlier rings that this node must drop before it replicates `partition`."""
@@ -708,40 +674,3 @@ class Streaming:
         leftover. Such rows come from a backup that was restored with settings that differ from the cluster's.
         """
         return not self._view.is_row_key(key) or self._is_new_to(self._view.of_key(key))
-
-    def _by_owners(self, batch: Batch) -> list[dict[bytes, Entry]]:
-        """Return the overlay entries (eventual writes) in `batch`, grouped by replica set."""
-        found: dict[Voters, dict[bytes, Entry]] = {}
-        for key, key_state in batch.states.items():
-            if key_state.overlay:
-                found.setdefault(self._view.of_key(key).voters, {})[key] = key_state.overlay
-        return list(found.values())
-
-    def _return_entries(self, rpc: Rpc, entries: dict[bytes, Entry]) -> Waiting[dict[bytes, Entry]]:
-        """Send eventual writes to their replicas, and return the writes that a majority has not stored.
-
-        This node is a former replica, and may hold the only copy of these writes.
-        """
-        placement = rpc.place(next(iter(entries)))
-        majority = len(placement.owners) // 2 + 1
-        fields = [field for key, entry in entries.items() for field in (key, NO_BALLOT, b"", b"", entry)]
-        rpc.send(placement.owners, self._clock.monotonic_s() + REPLY_TIMEOUT_S, m.Hints, fields, m.UNKNOWN_REMOVALS)
-        stored = dict.fromkeys(entries, 0)
-        for _ in placement.owners:
-            index, reply = yield NEXT_REPLY
-            if isinstance(reply, m.HintsReply):
-                for key, outcome in zip(entries, reply.outcomes, strict=False):
-                    stored[key] |= (outcome != m.HINT_LATER) << index
-            if all(placement.voters.includes_at_least(nodes, majority) for nodes in stored.values()):
-                return {}
-        return {
-            key: entries[key]
-            for key, nodes in stored.items()
-            if not placement.voters.includes_at_least(nodes, majority)
-        }
-
-
-def _in_messages(entries: dict[bytes, Entry]) -> list[dict[bytes, Entry]]:
-    """Divide eventual writes into parts that fit a `Hints` message."""
-    items = list(entries.items())
-    return [dict(items[at : at + m.HINTS_MAX]) for at in range(0, len(items), m.HINTS_MAX)]

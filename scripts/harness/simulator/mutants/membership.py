@@ -27,6 +27,7 @@ from kvnode.server.coordinator.scan import Scans
 from kvnode.server.coordinator.strong import rounds
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.rebalance.batches import Batch
+from kvnode.server.rebalance.handover import Handover
 from kvnode.server.rebalance.reconfiguration import Reconfiguration
 from kvnode.server.rebalance.streaming import Streaming
 from kvnode.server.repair.purge.batches import PurgeBatches
@@ -234,13 +235,13 @@ def streaming_skips_pending_writes(patch: Patcher) -> None:
 
 
 def streamed_data_counts_before_sync(patch: Patcher) -> None:
-    on_handed = Streaming.on_handed
+    on_partition_streamed = Streaming.on_partition_streamed
 
     def count(streaming: Any, link: Any, message: Any) -> None:
-        on_handed(streaming, link, message)
+        on_partition_streamed(streaming, link, message)
         streaming._durable |= streaming._received
 
-    patch.setattr(Streaming, "on_handed", count)
+    patch.setattr(Streaming, "on_partition_streamed", count)
 
 
 def settled_tombstones_are_never_replaced(patch: Patcher) -> None:
@@ -401,11 +402,11 @@ def former_replicas_serve_scans(patch: Patcher) -> None:
 
 
 def leaving_node_drops_eventual_writes(patch: Patcher) -> None:
-    def mutated(streaming: Any, rpc: Any, entries: Any) -> Any:
+    def mutated(handover: Any, rpc: Any, entries: Any) -> Any:
         yield from ()
         return {}
 
-    patch.setattr(Streaming, "_return_entries", mutated)
+    patch.setattr(Handover, "_return_entries", mutated)
 
 
 class _AnyNumber(int):

@@ -20,7 +20,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.view import View
 from kvnode.server.coordinator import optimistic_reads
 from kvnode.server.coordinator.eventual import read_fanout, reads
-from kvnode.server.repair.anti_entropy import responder
+from kvnode.server.repair import transfer
 from kvnode.server.repair.purge import scheduler, steps
 from kvnode.server.repair.purge.batches import WHOLE_RING, Obstacle, PurgeBatches
 from kvnode.server.repair.purge.due_index import DueIndex
@@ -34,7 +34,7 @@ from scripts.harness.simulator.patching import Patcher
 
 
 def waiting_records_are_not_read_again(patch: Patcher) -> None:
-    patch.setattr(responder, "_REREAD_AFTER_S", float("inf"))
+    patch.setattr(transfer, "_REREAD_AFTER_S", float("inf"))
 
 
 def new_primary_waits_for_the_full_walk(patch: Patcher) -> None:

@@ -11,6 +11,7 @@ from kvnode.server.cluster.validation import check_records
 from kvnode.server.coordinator import read_repair
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.read_repair import ReadRepair
+from kvnode.server.repair import transfer
 from kvnode.server.repair.anti_entropy import codec, initiator, responder, trees
 from kvnode.server.replica.acceptor import Acceptor, make_repair_record
 from scripts.harness.simulator.patching import Patcher
@@ -29,7 +30,8 @@ def anti_entropy_carries_proposals(patch: Patcher) -> None:
 
     for module in (trees, responder, initiator):
         patch.setattr(module, "item_hash", item)
-    patch.setattr(responder, "make_repair_record", record)
+    for sender in (responder, transfer):
+        patch.setattr(sender, "make_repair_record", record)
     replace = trees.Trees._replace
 
     def unnoticed(self: Any, partition: int, built: Any) -> None:

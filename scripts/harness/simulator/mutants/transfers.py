@@ -7,8 +7,9 @@ from typing import Any
 
 from kvnode.core.fingerprint import fingerprint
 from kvnode.server.rebalance import batches
+from kvnode.server.rebalance.handover import Handover
 from kvnode.server.rebalance.streaming import Streaming
-from kvnode.server.repair.anti_entropy.responder import Responder
+from kvnode.server.repair.transfer import RecordTransfer
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.removals import Removals
@@ -93,11 +94,11 @@ def marks_of_any_sender_lift_the_floor(patch: Patcher) -> None:
 
 
 def old_floors_stay_in_a_joint_ring(patch: Patcher) -> None:
-    patch.setattr(Responder, "_known_as_unsettled", lambda responder, link, message, records: [])
+    patch.setattr(RecordTransfer, "_known_as_unsettled", lambda transfer, link, message, records: [])
 
 
 def every_streamed_record_lifts_the_floor(patch: Patcher) -> None:
-    patch.setattr(Responder, "_known_as_unsettled", lambda responder, link, message, records: records)
+    patch.setattr(RecordTransfer, "_known_as_unsettled", lambda transfer, link, message, records: records)
 
 
 def summaries_hide_undecided_proposals(patch: Patcher) -> None:
@@ -136,23 +137,23 @@ def partition_ends_with_its_first_batch(patch: Patcher) -> None:
 
 
 def end_of_partition_is_not_synced(patch: Patcher) -> None:
-    on_handed = Streaming.on_handed
+    on_partition_streamed = Streaming.on_partition_streamed
 
     def mutated(streaming: Any, link: Any, message: Any) -> None:
         put_meta = streaming._engine.put_meta
         with Patcher() as now:
             now.setattr(streaming._engine, "put_meta", lambda *row, sync, **rest: put_meta(*row, sync=False, **rest))
-            on_handed(streaming, link, message)
+            on_partition_streamed(streaming, link, message)
 
-    patch.setattr(Streaming, "on_handed", mutated)
+    patch.setattr(Streaming, "on_partition_streamed", mutated)
 
 
 def handover_takes_any_reply_for_a_copy(patch: Patcher) -> None:
     """A former replica drops its eventual writes although the replicas' fingerprints differ from its own."""
-    find_held = Streaming._find_held
+    find_held = Handover._find_held
 
-    def mutated(streaming: Any, rpc: Any, start: bytes, batch: Any, entries: Any) -> Any:
-        yield from find_held(streaming, rpc, start, batch, entries)
+    def mutated(handover: Any, rpc: Any, start: bytes, batch: Any, entries: Any) -> Any:
+        yield from find_held(handover, rpc, start, batch, entries)
         return list(entries)
 
-    patch.setattr(Streaming, "_find_held", mutated)
+    patch.setattr(Handover, "_find_held", mutated)

@@ -114,15 +114,15 @@ def test_few_differences_among_many_keys_cost_little_traffic() -> None:
     for number in range(600):
         world.put(f"k{number}", b"old", number % 3)
     world.run(10.0)
-    sent = [host.node.background.responder.sent_bytes for host in world.hosts]
+    sent = [host.node.background.transfer.sent_bytes for host in world.hosts]
     with isolated(world, 2):
         world.put("k7", b"new", 0)
         world.run(0.5)
     world.run(5.5)
     assert differing(world, 600) == []
-    more = [host.node.background.responder.sent_bytes - before for host, before in zip(world.hosts, sent, strict=True)]
+    more = [host.node.background.transfer.sent_bytes - before for host, before in zip(world.hosts, sent, strict=True)]
     assert sum(more) < 5000, more
-    assert sum(host.node.background.responder.repaired for host in world.hosts) == 1
+    assert sum(host.node.background.transfer.repaired for host in world.hosts) == 1
 
 
 @pytest.mark.patches
@@ -305,8 +305,8 @@ def test_settled_tombstone_is_neither_sent_nor_fetched() -> None:
     node.registers.notify(world.row_key("k0"), before, register.latest)
     world.run(30.0)
     assert register.latest.settled
-    assert sum(host.node.background.responder.repaired for host in world.hosts) == 0
-    assert node.background.responder.sent == 0
+    assert sum(host.node.background.transfer.repaired for host in world.hosts) == 0
+    assert node.background.transfer.sent == 0
 
 
 @pytest.mark.slow
@@ -467,7 +467,7 @@ def test_killed_node_commits_the_records_that_it_had_accepted() -> None:
     killed(world, 200)
     world.run(20.0)
     assert differing(world, 200) == []
-    assert world.hosts[2].node.background.responder.repaired == 200
+    assert world.hosts[2].node.background.transfer.repaired == 200
     assert trees_are_right(world)
     world.invariants()
 
