@@ -147,8 +147,11 @@ class Statistics:
         self.until_sample = 1
         """Requests until the next sample. The caller decrements it for each request and calls `sample` at 0."""
         self._gap = 1
+        """The number of requests between the latest sample and the next."""
         self._phase = 0.0
+        """A number from 0 to 1 that varies evenly, and chooses each gap from 1 to `_spread` + 1."""
         self._spread = 0.0
+        """The range of the gaps, which adapts so that there are about `_SAMPLES_PER_S` samples a second."""
         self._sampled_s = 0.0
         self.read_repairs = 0
         self.on_idle: Callable[[], object] | None = None
@@ -160,12 +163,13 @@ class Statistics:
         self.completed = 0
         """Number of operations completed since the node started."""
         self._observed = 0
-        self._rates: tuple[float, dict[str, int], dict[str, float]] = (clock.monotonic_s(), {}, {})
+        self._rates: dict[str, float] = {}
+        self._rated_s = clock.monotonic_s()
+        """When `_rates` was computed."""
+        self._done_when_rated: dict[str, int] = {}
 
     def sample(self, kind: str, name: bytes, started_s: float) -> int:
-        """Record the key and queueing time of a starting request, and return how many requests this
-        sample represents.
-        """
+        """Record the key and queueing time of a starting request, and return how many requests it represents."""
         now_s = self._monotonic_s()
         weight = self._gap
         due = (now_s - self._sampled_s) * _SAMPLES_PER_S  # above 1, samples are too rare and the interval shrinks
@@ -205,7 +209,7 @@ class Statistics:
     def on_tick(self, now_s: float, late_s: float) -> None:
         """Record the event-loop lag, and go back to sampling every request if the node has been idle."""
         self.lateness.add(late_s, 1)
-        if now_s - self._rates[0] >= PERIOD_S:  # or the next STATUS would average over the hours since the last one
+        if now_s - self._rated_s >= PERIOD_S:  # or the next STATUS would average over the hours since the last one
             self.rates()
         if now_s - self._sampled_s > _QUIET_S:
             self.until_sample = 1
@@ -285,11 +289,13 @@ class Statistics:
         Calls within 0.5 s return the previous result.
         """
         now_s = self._monotonic_s()
-        then_s, before, rates = self._rates
-        if now_s - then_s >= 0.5:
-            rates = {kind: (count - before.get(kind, 0)) / (now_s - then_s) for kind, count in self.done.items()}
-            self._rates = (now_s, self.done, rates)
-        return rates
+        elapsed_s = now_s - self._rated_s
+        if elapsed_s >= 0.5:
+            before = self._done_when_rated
+            self._rates = {kind: (count - before.get(kind, 0)) / elapsed_s for kind, count in self.done.items()}
+            self._rated_s = now_s
+            self._done_when_rated = self.done
+        return self._rates
 
     def latency_buckets(self) -> list[list[float]]:
         """Return the latency histogram of all request kinds as rows of [lower bound, upper bound, count].

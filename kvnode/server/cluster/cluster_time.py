@@ -70,9 +70,10 @@ class ClusterClock:
         self.monotonic_s = clock.monotonic_s
         self._jump_ms_max = offset_ms_max
         self._near_ms = offset_ms_max // 2
+        """Two clocks agree if they differ by at most this much."""
         self._anchor_s = clock.monotonic_s()
         self._anchor_ms = float(clock.wall_ms())
-        self._follows = True
+        self._trusts_machine = True
         """Whether the machine's wall clock is trusted.
 
         If not, time is extrapolated from `_anchor_ms`, a last good value, with the monotonic clock.
@@ -185,21 +186,21 @@ class ClusterClock:
         slept_s = self._slept_s() if self._slept_s is not None else 0.0
         now_s = self.monotonic_s()
         now_ms = self.wall_ms()
-        own_ms = self._wall_ms() - now_ms
+        own_offset_ms = self._wall_ms() - now_ms
         near = 1
         far = 0
         # A sample with a slow round trip is an interval, and counts only if all of it is near or far (R4).
         for offset_ms, error_ms in offsets_ms:
-            distance_ms = abs(offset_ms - own_ms)
+            distance_ms = abs(offset_ms - own_offset_ms)
             if distance_ms + error_ms <= self._near_ms:
                 near += 1
             elif distance_ms - error_ms > self._near_ms:
                 far += 1
-        middle_ms = median([own_ms, *(offset for offset, _ in offsets_ms)]) if far else own_ms
+        median_ms = median([own_offset_ms, *(offset for offset, _ in offsets_ms)]) if far else own_offset_ms
         has_majority = near * 2 > nodes
         is_outvoted = far * 2 > nodes
         # If all clocks disagree, the nodes must still choose the same one, so they take the median.
-        is_median = is_outvoted and middle_ms == own_ms
+        is_median = is_outvoted and median_ms == own_offset_ms
         is_confirmed = has_majority or is_median
         if not (has_majority or is_outvoted):
             # Each sample counts with its latest possible time, so that a slow round trip sets no clock back.
@@ -207,28 +208,28 @@ class ClusterClock:
             # This node cannot confirm a pending step now, so it must not refuse TTLs for longer than the usual wait.
             self._is_step_pending = bool(self.until_step_ms())
             return
-        step_ms = float(own_ms if is_confirmed else middle_ms)
+        step_ms = float(own_offset_ms if is_confirmed else median_ms)
         self._is_step_pending = self._delays(step_ms - (slept_s - self._counted_sleep_s) * 1000, now_s)
         if self._is_step_pending:  # time runs on from before the step
             self._near_step_until_s = now_s + _LARGE_STEP_DELAY_S
         elif is_confirmed:
             self._counted_sleep_s = slept_s
-            if not self._follows:
+            if not self._trusts_machine:
                 _log.warning("a majority of nodes confirms the local wall clock; using it again")
-            self._follows = True
+            self._trusts_machine = True
             self._anchor_s = now_s
-            self._anchor_ms = float(now_ms + own_ms)
+            self._anchor_ms = float(now_ms + own_offset_ms)
         else:
-            if self._follows:
+            if self._trusts_machine:
                 _log.warning(
                     "clock skew: the local clock is %+d ms from the majority; using the majority's time. Check NTP",
-                    own_ms - middle_ms,
+                    own_offset_ms - median_ms,
                 )
             # Moving to every new sample would pass the noise of the measurements on to cluster time.
-            if self._follows or abs(now_ms + middle_ms - self._expected_ms(now_s)) > self._near_ms / 2:
+            if self._trusts_machine or abs(now_ms + median_ms - self._expected_ms(now_s)) > self._near_ms / 2:
                 self._anchor_s = now_s
-                self._anchor_ms = now_ms + middle_ms
-            self._follows = False
+                self._anchor_ms = now_ms + median_ms
+            self._trusts_machine = False
         self.learn(int(self._expected_ms(now_s)) - self._near_ms)
         self._evaluate()
 
@@ -266,7 +267,7 @@ class ClusterClock:
                 " earliest clock. Check NTP on all nodes",
                 -earliest_ms,
             )
-            self._follows = False
+            self._trusts_machine = False
             self._anchor_s = now_s
             self._anchor_ms = float(now_ms + earliest_ms)
             self._evaluate()
@@ -284,24 +285,24 @@ class ClusterClock:
         expected_ms = self._expected_ms(now_s)
         jump_ms = now_ms - expected_ms
         # Promises and timestamps from the future would persist after the clock has been corrected.
-        if self._follows and jump_ms > self._jump_ms_max:
+        if self._trusts_machine and jump_ms > self._jump_ms_max:
             _log.warning(
                 "the wall clock jumped forward by %d ms; ignoring the jump until a majority of nodes confirms"
                 " the new time",
                 jump_ms,
             )
-            self._follows = False
-        elif not self._follows and abs(jump_ms) <= self._near_ms:
+            self._trusts_machine = False
+        elif not self._trusts_machine and abs(jump_ms) <= self._near_ms:
             _log.warning("the wall clock has returned to the expected time; using it again")
-            self._follows = True
-        if self._follows:
+            self._trusts_machine = True
+        if self._trusts_machine:
             self._anchor_s = now_s
             self._anchor_ms = float(now_ms)
             expected_ms = float(now_ms)
         majority_time_ms = self._majority_at(now_s)
         self._note_ahead(max(0, round(majority_time_ms - expected_ms)))
         # Only while cluster time is the machine's own may `wall_ms` return a reading unchecked.
-        if self._follows and not self.ahead_ms:
+        if self._trusts_machine and not self.ahead_ms:
             self._from_ms = now_ms
             self._until_ms = now_ms + self._jump_ms_max
         else:

@@ -133,7 +133,8 @@ class Epochs:
     def _use(self, epoch: Epoch) -> None:
         if epoch.number <= self._view.membership.number:
             return
-        is_settings = (epoch.stores.fenced or epoch.stores != self._view.membership.stores) and not epoch.is_joint
+        touches_stores = bool(epoch.stores.fenced) or epoch.stores != self._view.membership.stores
+        is_settings = touches_stores and not epoch.is_joint
         _log.info("ring %d: %s", epoch.number, "the store settings change" if is_settings else describe(epoch))
         before = self._settings()
         self._view.adopt(epoch)

@@ -40,7 +40,7 @@ class FileWatch:
         self._error = ""
         self._next_s = 0.0
         self._reload: Callable[[], None] | None = None
-        self._reloaded: Config | str = started
+        self._content_at_reload: Config | str = started
         """The content of the file, or its error, at the last call of `_reload`."""
 
     def follow(self, reload: Callable[[], None] | None) -> None:
@@ -64,8 +64,8 @@ class FileWatch:
             self.check()
             # Not in `check`, which also runs in the middle of a change of the ring.
             content = self._error or self.config
-            if self._reload is not None and content != self._reloaded:
-                self._reloaded = content
+            if self._reload is not None and content != self._content_at_reload:
+                self._content_at_reload = content
                 self._reload()
 
     def check(self) -> None:

@@ -40,39 +40,33 @@ META: Final = "age"
 
 
 class DirectoryGeneration:
-    """The generation of this node's data directory: a counter on disk that grows while the node writes data.
-
-    It grows at most once per `PERIOD_S`. Other nodes remember it, so a lower value reveals a restored backup.
-    """
+    """Counts and stores the generation, which grows at most once per `PERIOD_S`."""
 
     def __init__(
         self, engine: Engine, clock: Clock, *, on_put: Callable[[], None], on_raised: Callable[[int], None]
     ) -> None:
-        """Load the generation, the counter on disk by which other nodes notice a restore from a backup.
+        """Load the generation.
 
         `on_put` is called when a new generation is written, so that related values can join the same group commit.
         `on_raised` is called with each new generation once it is durable.
         """
         stored = engine.load_meta(META)
         self.found = int.from_bytes(stored, "big") if stored else 0
-        """The value of the data directory's change counter (its generation) when this process started."""
+        """The generation when this process started."""
         self.durable = self.found
         self.is_noted = False
-        """Whether an increment of the data directory's generation counter is pending, because data was written.
-
-        `tick` performs the increment when it is due.
-        """
+        """Whether data was written since the last increment, so that `tick` performs another when it is due."""
         self.commit_s = 0.0
         """Seconds that the latest write of the generation counter took to sync. It serves as a disk latency sample."""
         self._engine = engine
         self._clock = clock
         self._on_put = on_put
         self._on_raised = on_raised
-        self._put = self.found
+        self._submitted = self.found
         self._next_s = clock.monotonic_s()
 
     def note(self) -> None:
-        """Increment the data directory's generation counter. Call this before a durable write.
+        """Increment the generation. Call this before a durable write.
 
         If the counter grew less than `PERIOD_S` ago, the increment is postponed. The call may be skipped while
         `is_noted` is true.
@@ -84,14 +78,14 @@ class DirectoryGeneration:
             self.is_noted = True
 
     def tick(self, now_s: float) -> None:
-        """Increment the directory's change counter if data was written and `PERIOD_S` has passed since it last grew."""
+        """Increment the generation if data was written and `PERIOD_S` has passed since it last grew."""
         if self.is_noted and now_s >= self._next_s:
             self._increment(now_s)
 
     def _increment(self, now_s: float) -> None:
         self.is_noted = False
         self._next_s = now_s + PERIOD_S
-        self._put = generation = self._put + 1
+        self._submitted = generation = self._submitted + 1
 
         def on_durable() -> None:
             self.durable = generation

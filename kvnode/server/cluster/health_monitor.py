@@ -93,7 +93,9 @@ class HealthMonitor:
         """The longest event-loop lag in the current sampling period. `_sync_s` is the longest disk write."""
         self._write_ticks = self._sync_ticks = 0
         """The age of the current write, and the time since the disk last completed a write or a probe."""
-        self._completed = self._probed = self._activity = self._times_degraded = 0
+        self._completed = self._probed = 0
+        """The engine's counts of group commits and of disk probes at the previous tick."""
+        self._activity = self._times_degraded = 0
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
         """Return the handlers for probes and their replies, by message type."""
@@ -128,6 +130,17 @@ class HealthMonitor:
 
     def tick(self, now_s: float, is_serving: bool) -> None:
         """Sample the local delays, and update node health when a sampling period ends. Call it after `Peers.tick`."""
+        self._sample_disk()
+        self._loop_s = max(self._loop_s, self._peers.late_s)
+        if now_s >= self._slot_ends_s:
+            self._slot_ends_s = now_s + SLOT_S - TICK_S / 2
+            self._update_slow_peers(now_s)
+            self._update_own_health(now_s, is_serving)
+            self._send_probes(now_s)
+            self._loop_s = self._sync_s = 0.0
+
+    def _sample_disk(self) -> None:
+        """Count another tick for the disk write that is in progress, and report its age."""
         groups = self._engine.groups
         if groups.is_idle:
             self._write_ticks = self._sync_ticks = 0
@@ -142,13 +155,6 @@ class HealthMonitor:
         self._health.on_sync_age(write_s)
         self._health.is_hanging = write_s >= LAG_S
         self._sync_s = max(self._sync_s, write_s if self._health.is_hanging else _age_s(self._sync_ticks))
-        self._loop_s = max(self._loop_s, self._peers.late_s)
-        if now_s >= self._slot_ends_s:
-            self._slot_ends_s = now_s + SLOT_S - TICK_S / 2
-            self._update_slow_peers(now_s)
-            self._update_own_health(now_s, is_serving)
-            self._send_probes(now_s)
-            self._loop_s = self._sync_s = 0.0
 
     def _update_slow_peers(self, now_s: float) -> None:
         nodes = self._peers.nodes

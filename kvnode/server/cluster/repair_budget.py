@@ -48,8 +48,10 @@ class RepairBudget:
         """Whether the node had next to no client requests in the latest observation."""
         self._duty_cycle = DutyCycle(timers, now_s)
         self._observed_s = now_s
-        self._used = (0, 0)
-        self._in_use = (0.0, 0.0)
+        self._observed_bytes = self._observed_operations = 0
+        """The limiter's totals at `_observed_s`."""
+        self._bytes_per_s = self._operations_per_s = 0.0
+        """The rates of repair between the last two observations."""
         self._received_s = -_RECEIVING_S
 
     def configure(self, limits: Limits) -> None:
@@ -61,10 +63,9 @@ class RepairBudget:
 
         A configured limit also applies to streaming, hints and anti-entropy. Those transfers then use small batches.
         """
-        bytes_per_s = limits.repair_bytes_per_s or BYTES_PER_S
-        operations_per_s = limits.repair_operations_per_s or OPERATIONS_PER_S
-        self._rates = (bytes_per_s, operations_per_s)
-        self.limiter = RateLimiter(bytes_per_s, operations_per_s, self._clock.monotonic_s())
+        self._bytes_per_s_max = limits.repair_bytes_per_s or BYTES_PER_S
+        self._operations_per_s_max = limits.repair_operations_per_s or OPERATIONS_PER_S
+        self.limiter = RateLimiter(self._bytes_per_s_max, self._operations_per_s_max, self._clock.monotonic_s())
 
     def take(self, size_bytes: int, operations: int = 1) -> bool:
         """Return whether a repair of this cost may be sent now, and if so, deduct the cost."""
@@ -95,7 +96,7 @@ class RepairBudget:
 
         It is deducted from the rate limit only if the operator has configured that limit.
         """
-        self.charge(size_bytes * self._limits_bytes, operations * self._limits_operations)
+        self.charge(size_bytes if self._limits_bytes else 0, operations if self._limits_operations else 0)
         self.limiter.used_bytes += 0 if self._limits_bytes else size_bytes
         self.limiter.used_operations += 0 if self._limits_operations else operations
 
@@ -139,22 +140,19 @@ class RepairBudget:
         self.is_idle = samples <= _IDLE_SAMPLES_MAX
         limiter = self.limiter
         limiter.on_latency(p99_ms, samples)
-        bytes_before, operations_before = self._used
-        bytes_per_s = (limiter.used_bytes - bytes_before) / elapsed_s
-        operations_per_s = (limiter.used_operations - operations_before) / elapsed_s
-        self._in_use = (bytes_per_s, operations_per_s)
-        self._used = (limiter.used_bytes, limiter.used_operations)
+        self._bytes_per_s = (limiter.used_bytes - self._observed_bytes) / elapsed_s
+        self._operations_per_s = (limiter.used_operations - self._observed_operations) / elapsed_s
+        self._observed_bytes = limiter.used_bytes
+        self._observed_operations = limiter.used_operations
 
     def stats(self) -> RepairBudgetStatus:
         """Return the STATUS fields: the current repair rates, and the used and allowed fractions of the budget."""
-        bytes_per_s, operations_per_s = self._in_use
-        bytes_per_s_max, operations_per_s_max = self._rates
-        used = max(bytes_per_s / bytes_per_s_max, operations_per_s / operations_per_s_max)
+        used = max(self._bytes_per_s / self._bytes_per_s_max, self._operations_per_s / self._operations_per_s_max)
         if not self.is_configured:
             used = min(used, 1.0)  # transfers may exceed the rates
         return {
-            "bytes_per_s": round(bytes_per_s),
-            "operations_per_s": round(operations_per_s),
+            "bytes_per_s": round(self._bytes_per_s),
+            "operations_per_s": round(self._operations_per_s),
             "used": round(used, 3),
             "allowed": round(self.limiter.share, 3),
         }

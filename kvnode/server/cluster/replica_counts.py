@@ -24,16 +24,21 @@ class ReplicaCounts:
 
     def adopt(self, epoch: Epoch) -> None:
         """Note the changes that `epoch` begins or completes."""
-        for before, after in ((self._ring, epoch.ring), (epoch.ring, epoch.next or epoch.ring)):
-            for store in (*before.stores, *after.stores):
-                old = before.quorums(store).n
-                new = after.quorums(store).n
-                if old != new:
-                    self.most = max(self.most, old, new)
-                if old < new:
-                    self.grown[store] = min(self.grown.get(store, old), old // 2 + 1)
+        self._note_change(self._ring, epoch.ring)
+        if epoch.next is not None:
+            self._note_change(epoch.ring, epoch.next)
         self._ring = epoch.ring
         self._epoch = epoch.number
+
+    def _note_change(self, before: RingRecord, after: RingRecord) -> None:
+        for store in (*before.stores, *after.stores):
+            old = before.quorums(store).n
+            new = after.quorums(store).n
+            if old != new:
+                self.most = max(self.most, old, new)
+            if old < new:
+                old_majority = old // 2 + 1
+                self.grown[store] = min(self.grown.get(store, old_majority), old_majority)
 
     def on_clients_follow(self, epoch: int) -> None:
         """Stop raising counts, because clients now use the ring `epoch`, unless a later ring has arrived."""

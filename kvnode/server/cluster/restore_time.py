@@ -1,8 +1,8 @@
-"""The time at which the cluster was restored, before which it knows the outcome of no write (R190).
+"""Remembers when the cluster was restored from a backup, so that it does not apply a retried write twice (R190).
 
-A backup has the effects of operations, but not their ids. The time is therefore a cutoff for retries, like that of an
-eviction from a deduplication table (R24), but for all keys. Each node stores it and passes it on in its handshakes.
-Fencing tokens continue from it too (R259).
+A backup has the effects of writes, but not the operation ids by which a node recognizes a retry. The cluster therefore
+cannot tell whether it has applied a write that was issued before the restore, and the coordinator asks `is_after` to
+find those. Fencing tokens also continue from this time (R259). Each node stores it and passes it on in its handshakes.
 """
 
 from __future__ import annotations

@@ -63,13 +63,16 @@ class UnreachableLog:
         if not unreachable:
             self._pause_s = FIRST_S
             return
-        if now_s - max(self._logged_s, min(since_s for _, since_s, _ in unreachable.values())) < self._pause_s:
+        first_lost_s = min([since_s for _, since_s, _ in unreachable.values()])
+        if now_s - max(self._logged_s, first_lost_s) < self._pause_s:
             return
         self._logged_s = now_s
         self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
         details = "; ".join(
             f"{name} at {address} for {now_s - since_s:.0f} s ({error or 'no reply yet'})"
             for name, (address, since_s, error) in islice(unreachable.items(), _NAMED_MAX)
-        ) + (f"; and {len(unreachable) - _NAMED_MAX} more" if len(unreachable) > _NAMED_MAX else "")
+        )
+        if len(unreachable) > _NAMED_MAX:
+            details += f"; and {len(unreachable) - _NAMED_MAX} more"
         subject = "cannot reach" if serves else "not serving yet, waiting for"
         _log.warning(_LEAVING if waits_to_leave else f"{subject}: %s", details)

@@ -34,9 +34,11 @@ class WriteFence:
 
     def __init__(self) -> None:
         self.stores: frozenset[bytes] = frozenset()
+        """The blocked stores: those of `set_decided` and those of `set_wanted`."""
         self._decided: frozenset[bytes] = frozenset()
         self._wanted: frozenset[bytes] = frozenset()
         self._open = OpenWrites()
+        """The unfinished writes of the current period. `_earlier` has those of the periods before it."""
         self._earlier: list[OpenWrites] = []
 
     def set_decided(self, stores: Iterable[str]) -> None:

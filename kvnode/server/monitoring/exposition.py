@@ -312,6 +312,10 @@ def _store_metrics(node: Node, *, is_counted: bool) -> Iterator[Metric]:
 
 
 def _family(names: str, text: str, values: Mapping[Any, float | None], per_unit: int = 1) -> Metric:
+    """Build one metric. `names` is its name, followed by those of its labels, and `values` is keyed by their values.
+
+    Each value is divided by `per_unit`, and a value of None is left out.
+    """
     name, *labels = names.split()
     family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(name, text, labels=labels)
     for labelled, value in values.items():

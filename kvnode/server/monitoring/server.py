@@ -110,9 +110,10 @@ class Server:
         self._waiting[connection] = self._waiting.get(connection, b"") + data
         connection.transport.pause_reading()
         if not self._is_resting:
-            self._work()
+            self._serve_next()
 
-    def _work(self) -> None:
+    def _serve_next(self) -> None:
+        """Process the oldest queued data, and then rest so long that this has taken only `SHARE` of the time."""
         self._is_resting = bool(self._waiting)
         if not self._waiting:
             return
@@ -127,7 +128,7 @@ class Server:
             self._has_failed = True
             self.end(connection)
         self._waiting.pop(connection, None)
-        self._loop.call_later((time.thread_time() - began_s) * (1 / SHARE - 1), self._work)
+        self._loop.call_later((time.thread_time() - began_s) * (1 / SHARE - 1), self._serve_next)
 
 
 class _Connection(asyncio.Protocol):
@@ -199,5 +200,6 @@ class _Exchange(asyncio.Protocol):
         if match[1] not in ("GET", "HEAD"):
             return Response(HTTPStatus.METHOD_NOT_ALLOWED, "use GET or HEAD\n")
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
-        is_tls, certificate = map(self._transport.get_extra_info, ("ssl_object", "peercert"))
-        return self._handler(Request(match[2], headers, self._address, bool(is_tls), certificate or {}))
+        is_tls = bool(self._transport.get_extra_info("ssl_object"))
+        certificate = self._transport.get_extra_info("peercert") or {}
+        return self._handler(Request(match[2], headers, self._address, is_tls, certificate))

@@ -38,7 +38,7 @@ from kvclient.wire.handshake import Greeting, WelcomeFields
 from kvnode.config import Limits
 from kvnode.server.messages import HeartbeatReply, Hello, Message, MessageError, Ping, Pong
 from kvnode.server.net.connection import PeerHandler, SocketLink
-from kvnode.server.net.listener import greeting_check
+from kvnode.server.net.listener import check_greeting
 from kvnode.server.net.timeouts import LinkTicker
 from kvnode.server.runtime import JUMP_MS, Runtime, TimerHandle
 
@@ -323,7 +323,7 @@ class Dialer:
     def on_greeting(self, link: SocketLink, fields: Greeting) -> None:
         """Validate a WELCOME and send the first PING. The peer is up once it replies with its time."""
         welcome = cast(WelcomeFields, fields)
-        greeting_check("WELCOME", welcome, ("time_ms", "restored_ms"), is_node=True)
+        check_greeting("WELCOME", welcome, ("time_ms", "restored_ms"), is_node=True)
         link.kind = "node"
         link.greeting = welcome
         refusal = self._handler.accept_welcome(link.index, welcome)
@@ -418,7 +418,8 @@ class Dialer:
         linked = [link for link in self.links if link is not None]
         silent = [link for link in linked if link.quiet_s >= self._cut_off_s]
         nodes = 1 + sum(not peer.is_gone for peer in self._peers.values())
-        if silent and 2 * (1 + len(linked) - len(silent)) <= nodes:
+        heard = 1 + len(linked) - len(silent)  # including this node
+        if silent and 2 * heard <= nodes:
             for link in silent:
                 link.close(codes.PEER_SILENT, f"no data received from most nodes for {link.quiet_s:g} s")
         for link in linked:

@@ -189,7 +189,7 @@ class Listener:
     def on_greeting(self, link: SocketLink, fields: Greeting) -> None:
         """Validate the format of a HELLO and pass it to the handler."""
         hello = cast(HelloFields, fields)
-        greeting_check("HELLO", hello, ("cluster", "role"), is_node=hello.get("role") == "node")
+        check_greeting("HELLO", hello, ("cluster", "role"), is_node=hello.get("role") == "node")
         link.kind = hello["role"]
         link.greeting = hello
         self._handler.admit(link, hello, partial(self._finish_handshake, link))
@@ -258,7 +258,7 @@ class Listener:
             link.close(result.code, result.text)
             return
         limits = self._limits
-        if link.kind == "client" and (why_not := self.slots.take(link)):
+        if link.kind == "client" and (why_not := self.slots.try_admit(link)):
             link.close(codes.OVERLOADED, why_not)
             return
         self.connections += 1
@@ -288,7 +288,7 @@ def _describe_bind_error(error: Exception) -> str:
     return f"{getattr(error, 'strerror', None) or error}; give the node another host and port"
 
 
-def greeting_check(kind: str, fields: Greeting, required: Iterable[str], *, is_node: bool) -> None:
+def check_greeting(kind: str, fields: Greeting, required: Iterable[str], *, is_node: bool) -> None:
     """Raise MessageError unless a HELLO or WELCOME has a supported version (R137) and the `required` fields.
 
     The link then ends with PROTOCOL_ERROR. IDENTITY_REJECTED would let one upgraded node stop all the others.

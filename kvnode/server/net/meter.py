@@ -1,4 +1,8 @@
-"""The counters of one connection, which the request path increments and `kvnode.server.top` collects."""
+"""The counters of one connection, which the request path increments and `kvnode.server.top` collects.
+
+Every call is *counted*, which is cheap. A few are also *recorded* with their key and duration: the large ones, the slow
+ones, and a sample of the others. `Meter.count` tells the caller which.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ class Meter:
         self.record: Any = None
         """The collector's record of the calls, or None if the connection has made none since it was collected."""
         self.slow_s = -inf
-        """A slower call is recorded. Without a record, that is any call."""
+        """A slower call is recorded. It starts at minus infinity, so that the first call creates `record`."""
         self.next_sample = 0
         """The value of `calls` from which a sampled call is recorded."""
 

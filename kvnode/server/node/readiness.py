@@ -144,7 +144,8 @@ class Readiness:
         """Return whether most nodes, counting this one, are behind. Load balancers then need all of them."""
         rows = self._peers.health_table.rows
         others = self._view.others
-        return 2 * (1 + sum(rows[index].degraded in (CATCHING_UP, DISK_FULL) for index in others)) > 1 + len(others)
+        peers_behind = sum(rows[index].degraded in (CATCHING_UP, DISK_FULL) for index in others)
+        return 2 * (1 + peers_behind) > 1 + len(others)
 
     def _awaits_data(self) -> bool:
         """Return whether this node must report itself as not ready while a membership change copies data to it.
@@ -204,7 +205,8 @@ class Readiness:
 
     def _unlinked(self) -> int:
         """Return the bitmask of the peers that are running, but cannot send requests to this node."""
-        return (self._running() | self._absent() & self._survey.running) & ~self._linked()
+        seen_only_by_others = self._absent() & self._survey.running
+        return (self._running() | seen_only_by_others) & ~self._linked()
 
     def _absent(self) -> int:
         """Return the bitmask of the peers that have no working link with this node in either direction."""
@@ -233,7 +235,7 @@ class Readiness:
     def _ask_peers(self, rpc: Rpc, absent: int) -> Steps:
         view = self._view
         responsive = self._peers.responsive
-        following = sorted(view.others, key=lambda index: index < view.local)
+        following = sorted(view.others, key=lambda index: index < view.local)  # each node starts with its successors
         asked = tuple(index for index in following if responsive >> index & 1)[:_ASKED_MAX]
         running = 0
         fullness = [True]
@@ -244,6 +246,7 @@ class Readiness:
                 if isinstance(reply, m.ProgressReply) and isinstance(names := reply.stats.get("running"), list):
                     running |= sum(1 << index for index in view.others if view.names[index] in names)
                     fullness.append(reply.stats.get("is_full") is True)
-            self._survey = _Survey(absent, running, 2 * sum(fullness) > len(fullness) > 1)
+            are_most_full = len(fullness) > 1 and 2 * sum(fullness) > len(fullness)
+            self._survey = _Survey(absent, running, are_most_full)
         finally:
             self._next_survey_s = self._clock.monotonic_s() + self._survey_interval_s

@@ -30,7 +30,7 @@ def open_storage(
 
     `open_engine` takes the arguments of `DiskEngine.open`. Raises StorageError.
     """
-    checked: list[tuple[Backend, Recovery]] = []
+    checked: list[tuple[Backend, Recovery]] = []  # receives the result of `check`, which `DataDirectory.open` calls
 
     def check(backend: Backend, rows_path: Path, last: LastRun) -> None:
         checked.append((backend, backend.check(rows_path, config.limits, rocksdb_log.with_logs(rows_path, last))))
@@ -53,14 +53,7 @@ def open_storage(
         backend, recovery = checked.pop()
         if recovery.warning:
             _log.warning("%s", recovery.warning)
-        if config.storage_engine not in (backends.AUTO, backend.name):
-            _log.warning(
-                '%s keeps its engine "%s", because storage_engine = "%s" applies to new data directories; to change it,'
-                " rebuild this node with `kvnode replace`",
-                opened.path,
-                backend.name,
-                config.storage_engine,
-            )
+        _warn_of_other_engine(config.storage_engine, backend, opened.path)
         engine = open_engine(
             opened.rows_path,
             config.limits,
@@ -81,3 +74,14 @@ def open_storage(
             opened.path,
         )
     return opened, engine
+
+
+def _warn_of_other_engine(setting: str, backend: Backend, path: Path) -> None:
+    if setting not in (backends.AUTO, backend.name):
+        _log.warning(
+            '%s keeps its engine "%s", because storage_engine = "%s" applies to new data directories; to change it,'
+            " rebuild this node with `kvnode replace`",
+            path,
+            backend.name,
+            setting,
+        )

@@ -65,10 +65,7 @@ def fit_limits(limits: Limits, nodes: int) -> Limits:
     files = max(16, min(limits.files_open_max, (available - reserved) // 3))
     sockets = available - reserved - files
     fitting = replace(limits, files_open_max=files)
-    counts = range(_CONNECTIONS_MIN + 1, limits.connections_max + 1)
-    connections = _CONNECTIONS_MIN + bisect_right(
-        counts, sockets, key=lambda count: replace(limits, connections_max=count).sockets_max
-    )
+    connections = _connections_within(sockets, limits)
     if connections == limits.connections_max:
         return fitting
     is_ample = limits.connections_max == Limits.connections_max and connections >= _CONNECTIONS_AMPLE
@@ -76,6 +73,16 @@ def fit_limits(limits: Limits, nodes: int) -> Limits:
     _log.log(logging.INFO if is_ample else logging.WARNING, "%s", text)
     file_limit = FileLimit(available, needed, limits.connections_max)
     return replace(fitting, connections_max=connections, file_limit=file_limit)
+
+
+def _connections_within(sockets: int, limits: Limits) -> int:
+    """Return the highest `connections_max`, up to the configured one, for which `sockets` descriptors suffice."""
+
+    def sockets_for(count: int) -> int:
+        return replace(limits, connections_max=count).sockets_max
+
+    counts = range(_CONNECTIONS_MIN + 1, limits.connections_max + 1)
+    return _CONNECTIONS_MIN + bisect_right(counts, sockets, key=sockets_for)
 
 
 def gateway_connections(connections_max: int, nodes: int) -> int:
@@ -88,7 +95,7 @@ def gateway_connections(connections_max: int, nodes: int) -> int:
     available = raise_limit(needed)
     if available >= needed:
         return connections_max
-    fitting = max(_CONNECTIONS_MIN, (available - reserved) * 4 // 9)
+    fitting = max(_CONNECTIONS_MIN, (available - reserved) * 4 // 9)  # as in `needed`, each takes 2.25 descriptors
     _log.warning("%s", _warning("this gateway", available, needed, fitting, connections_max))
     return fitting
 

@@ -27,7 +27,7 @@ def check_store_types(config: Config, engine: Engine) -> None:
     Raises StorageError on a mismatch, because the rows could then not be read or found (R89, R163). Does nothing if the
     node is going to use saved store settings instead of those in `config`.
     """
-    if _has_record(engine) or load_saved(engine) is not None:
+    if _has_agreed_settings(engine) or load_saved(engine) is not None:
         return
     _check_hash_tags(config, engine)
     was = json.loads(engine.load_meta(TYPES_META) or b"{}")
@@ -59,7 +59,7 @@ def _check_hash_tags(config: Config, engine: Engine) -> None:
 
 def keep_value_stores(config: Config, engine: RowReader, partitions: int) -> Config:
     """Return `config`, in which predefined CRDT stores that hold plain values in `engine` have the type "value"."""
-    return config if _has_record(engine) else value_stores.keep_value_stores(config, engine, partitions)
+    return config if _has_agreed_settings(engine) else value_stores.keep_value_stores(config, engine, partitions)
 
 
 def keep_value_stores_of_all(config: Config, before: Config | None) -> Config:
@@ -95,7 +95,7 @@ def last_used(config: Config) -> dict[str, StoreConfig]:
     return store_tables.from_tables(by_epoch[max(by_epoch)]) if by_epoch else {}
 
 
-def _has_record(engine: RowReader) -> bool:
+def _has_agreed_settings(engine: RowReader) -> bool:
     """Return whether `engine` holds store settings that the cluster has agreed on, which override the file's (R120)."""
     epoch = load_epoch(engine)
     return epoch is not None and bool(epoch.stores.tables)

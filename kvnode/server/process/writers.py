@@ -1,4 +1,7 @@
-"""When each client last sent a write to a test cluster, so that `kvnode.History` knows of a writer that it has missed.
+"""Notes when each client last wrote to a node of a test cluster.
+
+`kvnode.History` checks the calls that it has recorded. A write of a client that it has not recorded would make its
+verdict wrong, so it reads these notes to find such clients.
 
 Each node has a table of client ids and times. It is a file that the node and the owner of the cluster map into their
 memory, so a write costs no system call, and the table outlives a node that is killed. The node notes a write before it

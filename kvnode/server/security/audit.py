@@ -58,4 +58,6 @@ class Audit:
         if len(self._refused) >= _ADDRESSES_MAX:
             del self._refused[next(iter(self._refused))]
         self._refused[caller] = self._now_s(), 0
-        self.note(event, client, why=why, **fields, **({"more": suppressed} if suppressed else {}))
+        if suppressed:
+            fields["more"] = suppressed
+        self.note(event, client, why=why, **fields)

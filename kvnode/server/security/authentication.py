@@ -165,8 +165,11 @@ class Authenticator:
             raise DeniedError(f"this cluster requires TLS; {_REMEDY}")
         if not (uri or digest):
             raise DeniedError(f"this cluster requires authentication; {_REMEDY}")
-        users = {self._by_uri.get(uri)} if uri else set()
-        users |= {self._by_digest.get(digest)} if digest else set()
+        users: set[User | None] = set()  # None stands for a certificate or a token that matches no user
+        if uri:
+            users.add(self._by_uri.get(uri))
+        if digest:
+            users.add(self._by_digest.get(digest))
         if len(users) > 1:
             raise DeniedError("the certificate and the token do not belong to the same user; send only one of them")
         if (user := users.pop()) is None:

@@ -95,12 +95,9 @@ def make(config: Config, days: int = DAYS, users: Iterable[str] = ()) -> list[st
                 f"{config.ca} is missing, and kvnode did not generate the files of {name}; put the certificate of your"
                 " CA there, or move those files away"
             )
-        if _has_supplied_ca(config) and all(all(map(Path.exists, config.pair(each.name))) for each in own):
-            trusted = provenance.read_certificates(config.ca)
-            is_due = not trusted or any(_is_due(*config.pair(each.name), each, trusted[0]) for each in own)
-            if not is_due and not _renewed_together(config, own, trusted[0], days):
-                return []  # the key of the operator's CA is needed only to issue a certificate
-        key, ca = _load_ca(config, [each.name for each in own if not config.pair(each.name)[0].exists()])
+        if _has_supplied_ca(config) and _are_all_current(config, own, days):
+            return []  # the key of the operator's CA is needed only to issue a certificate
+        key, ca = _load_ca(config, missing=[each.name for each in own if not config.pair(each.name)[0].exists()])
         renewed = _renewed_together(config, own, ca, days)
         due = [each for each in own if each.name in renewed or _is_due(*config.pair(each.name), each, ca)]
         contents: dict[Path, bytes] = {}
@@ -109,6 +106,16 @@ def make(config: Config, days: int = DAYS, users: Iterable[str] = ()) -> list[st
         if contents:
             provenance.write(config.ca, contents)
     return [subject.name for subject in due]
+
+
+def _are_all_current(config: Config, subjects: list[_Subject], days: int) -> bool:
+    """Return whether each of `subjects` has both of its files, and none needs a new certificate."""
+    if not all(path.exists() for each in subjects for path in config.pair(each.name)):
+        return False
+    trusted = provenance.read_certificates(config.ca)
+    if not trusted or any(_is_due(*config.pair(each.name), each, trusted[0]) for each in subjects):
+        return False
+    return not _renewed_together(config, subjects, trusted[0], days)
 
 
 def is_supplied(config: Config, name: str) -> bool:

@@ -1,4 +1,4 @@
-"""A node's TLS credentials: its certificate, its private key and the cluster's CAs (S2, S7).
+"""Loads a node's certificate, its private key and the cluster's CAs, and wraps its links in TLS with them (S2, S7).
 
 Links between nodes always use TLS, and reloaded files apply to new links. Before new files are used, they are tested
 with an in-memory handshake, which verifies that the key matches, that a cluster CA signed the certificate and that it
@@ -14,6 +14,7 @@ import ssl
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 from kvclient.errors import ConfigError
@@ -40,71 +41,97 @@ class Credentials:
         """
         self._cluster = config.cluster_name
         self._name = name
-        self._paths = (config.ca, *config.pair(name))
+        self._ca = config.ca
+        self._cert, self._key = config.pair(name)
         self._limiter = HandshakeLimiter()
-        self._read: list[bytes] = []
+        self._contents: list[bytes] = []
+        """The contents of the three files, as they were when they were last loaded."""
         try:
             self.renew()
         except ConfigError as unusable:
             if not config.is_local:
                 raise
-            from kvnode.server.security import certificates  # imported late, because it loads `cryptography`
-
-            if certificates.is_supplied(config, name):
-                raise
-            try:
-                certificates.make(config, certificates.CA_DAYS)
-            except ConfigError as error:
-                if all(path.exists() for path in self._paths):
-                    raise ConfigError(f"{unusable}; reissuing it failed: {error}") from error
-                raise
+            self._issue_certificates(config, unusable)
             self.renew()
+
+    @property
+    def _paths(self) -> tuple[Path, Path, Path]:
+        return self._ca, self._cert, self._key
+
+    def _issue_certificates(self, config: Config, unusable: ConfigError) -> None:
+        """Issue a local cluster's certificates. Raises `unusable` if the operator has supplied this node's files."""
+        from kvnode.server.security import certificates  # imported late, because it loads `cryptography`
+
+        if certificates.is_supplied(config, self._name):
+            raise unusable
+        try:
+            certificates.make(config, certificates.CA_DAYS)
+        except ConfigError as error:
+            if all(path.exists() for path in self._paths):
+                raise ConfigError(f"{unusable}; reissuing it failed: {error}") from error
+            raise
 
     def renew(self) -> bool:
         """Reload the certificate files and return whether they changed.
 
         Raises ConfigError if the files are unusable; the previous credentials then remain in use.
         """
-        ca, cert, key = self._paths
+        contents = self._read_files()
+        if contents == self._contents:
+            return False
+        accepting, dialling, certificate = self._make_contexts()
+        issuers: dict[Any, Any] = {each["subject"]: each for each in dialling.get_ca_certs()}
+        self._check_certificate(certificate, issuers)
+        self.accepting = accepting
+        """The TLS context for inbound connections."""
+        self._dialling = dialling
+        self._contents = contents
+        self._issuers = issuers
+        """The certificates of the trusted CAs, by subject."""
+        self._begins_s = ssl.cert_time_to_seconds(certificate["notBefore"])
+        issuer = issuers[certificate["issuer"]]
+        self.ends_s = min(ssl.cert_time_to_seconds(each["notAfter"]) for each in (certificate, issuer))
+        """The Unix time at which the node's certificate or that of its CA expires."""
+        return True
+
+    def _read_files(self) -> list[bytes]:
         for path in self._paths:
             if not path.exists():
                 raise ConfigError(
-                    f"{path} is missing; run `kvnode certs` on the machine that has ca.key, and copy {ca.name},"
-                    f" {cert.name} and {key.name} to {ca.parent} on this machine, or put the files from your own CA"
-                    " there"
+                    f"{path} is missing; run `kvnode certs` on the machine that has ca.key, and copy {self._ca.name},"
+                    f" {self._cert.name} and {self._key.name} to {self._ca.parent} on this machine, or put the files"
+                    " from your own CA there"
                 )
-        read = [read_bytes(ca), read_bytes(cert), files.read_key(key)]
-        if read == self._read:
-            return False
+        return [read_bytes(self._ca), read_bytes(self._cert), files.read_key(self._key)]
+
+    def _make_contexts(self) -> tuple[ssl.SSLContext, ssl.SSLContext, dict[str, Any]]:
+        """Return the contexts for accepting and for dialling, and this node's certificate as a peer would see it."""
         try:
             accepting = make_context(ssl.PROTOCOL_TLS_SERVER, *map(str, self._paths))
             dialling = make_context(ssl.PROTOCOL_TLS_CLIENT, *map(str, self._paths))
-            # a peer without a certificate may send a token, or gets a readable error
+            # A peer without a certificate may send a token instead, or else gets a readable error.
             accepting.verify_mode = ssl.CERT_OPTIONAL
             accepting.num_tickets = 0  # sessions are never resumed
-            certificate = _test_handshake(accepting, dialling)
+            return accepting, dialling, _test_handshake(accepting, dialling)
         except OSError as error:
             from kvnode.server.security.diagnosis import node_problem  # imported late because it loads `cryptography`
 
-            why = node_problem(ca, cert, key) or getattr(error, "verify_message", "") or error
-            raise ConfigError(f"{cert} with {key.name} and {ca.name} cannot be used: {why}") from error
+            why = node_problem(*self._paths) or getattr(error, "verify_message", "") or error
+            raise ConfigError(
+                f"{self._cert} with {self._key.name} and {self._ca.name} cannot be used: {why}"
+            ) from error
+
+    def _check_certificate(self, certificate: dict[str, Any], issuers: dict[Any, Any]) -> None:
+        """Raise ConfigError unless the certificate names this node, and one of `issuers` has signed it directly."""
         if (uri := certificate_uri(certificate)) != self._uri_of(self._name):
             raise ConfigError(
-                f"{cert} was issued for {uri or 'an unknown identity'}, not for {self._uri_of(self._name)};"
+                f"{self._cert} was issued for {uri or 'an unknown identity'}, not for {self._uri_of(self._name)};"
                 " it needs that URI as a subject alternative name"
             )
-        issuers: dict[Any, Any] = {each["subject"]: each for each in dialling.get_ca_certs()}
         if certificate["issuer"] not in issuers:  # otherwise `trusts` could not detect the issuer's removal
-            raise ConfigError(f"{cert} is signed by an intermediate CA that is not in {ca}; add it to that file")
-        self.accepting = accepting
-        self._dialling = dialling
-        self._read = read
-        self._issuers = issuers
-        self._begins_s = ssl.cert_time_to_seconds(certificate["notBefore"])
-        self.ends_s = min(
-            ssl.cert_time_to_seconds(each["notAfter"]) for each in (certificate, issuers[certificate["issuer"]])
-        )
-        return True
+            raise ConfigError(
+                f"{self._cert} is signed by an intermediate CA that is not in {self._ca}; add it to that file"
+            )
 
     def accepted(self, link: SocketLink) -> asyncio.Protocol:
         """Wrap an accepted link in a protocol that detects and terminates TLS."""
@@ -141,9 +168,10 @@ def _test_handshake(accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict
     """Run an in-memory handshake between the two contexts and return the client's certificate. Raises SSLError."""
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
-    ends = dialling.wrap_bio(to_client, to_server), accepting.wrap_bio(to_server, to_client, server_side=True)
+    client = dialling.wrap_bio(to_client, to_server)
+    server = accepting.wrap_bio(to_server, to_client, server_side=True)
     for _ in range(_FLIGHTS):
-        for end in ends:
+        for end in (client, server):
             with suppress(ssl.SSLWantReadError):
                 end.do_handshake()
-    return ends[1].getpeercert() or {}
+    return server.getpeercert() or {}

@@ -62,12 +62,19 @@ def supplied(ca: Path, cert: Path, key: Path) -> list[Path]:
     """
     contents = {cert: _read(cert), key: _read(key)}
     recorded = _read_record(ca)  # last, because another process may be replacing the files
+    recognized = _recognized(ca, cert, key, contents)
+    return [
+        path for path, data in contents.items() if path not in recognized and not _is_replaceable(path, data, recorded)
+    ]
+
+
+def _recognized(ca: Path, cert: Path, key: Path, contents: Mapping[Path, bytes]) -> set[Path]:
+    """Return those of `cert` and `key` whose `contents` alone show that kvnode has generated them."""
     found = _parse(contents[cert])
     checked = found[:1] if cert == ca else found  # the CA file keeps the operator's certificates when it is rewritten
-    own = {cert} if found and all(map(is_generated, checked)) and b"PRIVATE KEY" not in contents[cert] else set()
-    if own and is_key_of(found[0], contents[key]):
-        own.add(key)
-    return [path for path, data in contents.items() if path not in own and not _is_replaceable(path, data, recorded)]
+    if not found or not all(map(is_generated, checked)) or b"PRIVATE KEY" in contents[cert]:
+        return set()
+    return {cert, key} if is_key_of(found[0], contents[key]) else {cert}
 
 
 def write(ca: Path, contents: Mapping[Path, bytes]) -> None:

@@ -50,23 +50,23 @@ def describe(message: Any, kind: str, position: float) -> Sample:
     `position`, which is at least 0 and below 1, selects one of the keys of a `GetMany`.
     """
     if type(message) in _FOR_ONE_KEY:
-        return _sample(kind, message.name, False)
+        return _sample(kind, message.name, is_prefix=False)
     if isinstance(message, m.GetMany):
         names = message.names
-        return _sample("get_many", names[int(position * len(names))] if names else b"", False)
+        return _sample("get_many", names[int(position * len(names))] if names else b"", is_prefix=False)
     if isinstance(message, m.GetTimestamp):  # it counts only if it fails, and then no write follows
-        return _sample("eventual put", message.name, False)
+        return _sample("eventual put", message.name, is_prefix=False)
     if isinstance(message, m.Scan):
         name = f"{message.store[:NAME_BYTES_MAX]}\0{message.prefix[:NAME_BYTES_MAX]}" if message.store else ""
-        return _sample("count" if message.options & m.SCAN_COUNT else "scan", name.encode(), True)
+        return _sample("count" if message.options & m.SCAN_COUNT else "scan", name.encode(), is_prefix=True)
     if isinstance(message, m.Watch):
-        return _sample(WATCH, message.name, False)
+        return _sample(WATCH, message.name, is_prefix=False)
     if isinstance(message, (m.WatchPrefix, m.ReadVersions)):
-        return _sample(WATCH, message.name, True)
-    return _sample("backup" if type(message) in _BACKUP else STATUS, b"", False)
+        return _sample(WATCH, message.name, is_prefix=True)
+    return _sample("backup" if type(message) in _BACKUP else STATUS, b"", is_prefix=False)
 
 
-def _sample(kind: str, name: bytes, is_prefix: bool) -> Sample:
+def _sample(kind: str, name: bytes, *, is_prefix: bool) -> Sample:
     if len(name) > NAME_BYTES_MAX:
         return Sample(kind, name[:NAME_BYTES_MAX], True, 0.0)
     return Sample(kind, name, is_prefix, 0.0)

@@ -1,4 +1,7 @@
-"""The clients' tallies of the last seconds, and the tallies and keys of each minute of the last hour.
+"""Keeps the last hour of a node's load, for `kvnode top` and `kvnode hot`.
+
+A *tally* holds one client's counts for a period. The recorder adds tallies to the current *slot* of five seconds, and
+finished slots are summed into minutes. Each minute also keeps a sample of the requested keys.
 
 Slots and minutes begin at multiples of their length in cluster time, so that all nodes report the same periods. Nothing
 is stored on disk. A finished minute has at most `MINUTE_CLIENTS_MAX` clients and their groups.

@@ -25,7 +25,8 @@ def report_clients(recorder: Recorder, request: m.ListClients, user: User | None
     """Return the fields of the reply. `user` is None in a cluster without users."""
     recorder.collect()
     history = recorder.history
-    if request.since_ms:
+    is_for_past = bool(request.since_ms)  # otherwise the request is for the last few seconds
+    if is_for_past:
         periods = history.between(request.since_ms, request.until_ms)
         since_ms = max(request.since_ms, history.first_ms)
         until_ms = min(request.until_ms, now_ms)
@@ -40,22 +41,27 @@ def report_clients(recorder: Recorder, request: m.ListClients, user: User | None
         for client, tally in period.tallies.items():
             if only_user in ("", client.user):
                 total.add(client, tally)
-                if request.since_ms:
+                if is_for_past:
                     minutes[client].setdefault(period.from_ms // MINUTE_MS, []).append(tally)
-    # By its whole load, a client that did its harm in one minute would rank below the steady ones.
-    peaks = {client: max(_loads(own).values()) for client, own in minutes.items() if client.level == PROCESS}
-    total.shrink(LISTED_MAX, peaks if request.since_ms else None)
-    for summed in [client for client in minutes if client not in total.tallies]:
-        for minute, parts in minutes.pop(summed).items():
-            minutes[total.holder_of(summed)].setdefault(minute, []).extend(parts)
+    _group_minor_clients(total, minutes, is_for_past=is_for_past)
     return {
         "since_ms": since_ms,
         "until_ms": until_ms,
         "first_ms": history.first_ms,
         "only_user": only_user,
         "clients": [_entry(client, tally, minutes[client], user) for client, tally in total.tallies.items()],
-        "keys": _keys(history.keys_between(request.since_ms, request.until_ms), user) if request.since_ms else [],
+        "keys": _keys(history.keys_between(request.since_ms, request.until_ms), user) if is_for_past else [],
     }
+
+
+def _group_minor_clients(total: Period, minutes: defaultdict[Client, _Minutes], *, is_for_past: bool) -> None:
+    """Keep the `LISTED_MAX` busiest clients, and sum the others into groups, both in `total` and in `minutes`."""
+    # By its whole load, a client that did its harm in one minute would rank below the steady ones.
+    peaks = {client: max(_loads(own).values()) for client, own in minutes.items() if client.level == PROCESS}
+    total.shrink(LISTED_MAX, peaks if is_for_past else None)
+    for summed in [client for client in minutes if client not in total.tallies]:
+        for minute, parts in minutes.pop(summed).items():
+            minutes[total.holder_of(summed)].setdefault(minute, []).extend(parts)
 
 
 def _keys(minutes: list[KeyCounts], user: User | None) -> list[KeyEntry]:
