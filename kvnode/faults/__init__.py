@@ -5,5 +5,6 @@ for a split network, and `fault_log` remembers what happened when. `kvnode.local
 implement the interface.
 
 For the faults of a program's calls, `sites` says where they occur, `injections` names their kinds, and `call_faults`
-decides which call gets which, sparing some `retries`. `kvnode.testing.injection` carries them out.
+decides which call gets which. It counts them in the `site_table`, and spares the calls that `retries` recognizes.
+`kvnode.testing.injection` carries them out.
 """

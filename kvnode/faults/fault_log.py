@@ -1,7 +1,7 @@
 """Remembers when each fault of a test cluster began and ended, so that a `kvnode.History` can name it.
 
-A history finds the log by its client's addresses, and takes its own times from the log's clock. The log also
-leads to the nodes' notes of which clients have written.
+A history finds the log by its client's addresses, and takes its own times from the log's clock. Through the log, it
+also learns which clients have written to the nodes, and which faults the program's calls have met.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ FAULTS_MAX: Final = 10_000
 """The number of faults that a log keeps. It then drops the oldest."""
 
 Kind = Literal["down", "power", "paused", "partition", "slow", "program", "reset", "disk", "clock"]
+NETWORK: Final = ""
+"""Stands in place of a node's name, for a fault of the network."""
 _by_address: Final[WeakValueDictionary[str, FaultLog]] = WeakValueDictionary()
 
 
@@ -47,14 +49,14 @@ class FaultLog:
         """The kinds of fault that the cluster has ever had."""
         self.writers: list[Callable[[], Iterable[tuple[str, float]]]] = []
         """Functions that return the ids of clients, each with the time in seconds of its last write to a node."""
-        self.injections: list[Callable[[], list[Injection]]] = []
+        self.injection_sources: list[Callable[[], list[Injection]]] = []
         """For each `chaos` block, a function that returns the faults of the program's calls."""
         _by_address.update(dict.fromkeys(self.addresses, self))
 
     def all_injections(self) -> list[Injection]:
         """Return the faults that the program's calls have met."""
         with self._lock:
-            return [injection for block in self.injections for injection in block()]
+            return [injection for source in self.injection_sources for injection in source()]
 
     def now_ns(self) -> int:
         """Return a strictly increasing time, although no virtual time passes between a fault and the next call."""
@@ -68,7 +70,7 @@ class FaultLog:
         return {client: round(at_s * 1e9) for at_s, client in rows}
 
     def begin(self, kind: Kind, node: str, text: str) -> None:
-        """Record a fault, which replaces another of its kind on `node`. A fault of the network has no node."""
+        """Record a fault, which replaces another of its kind on `node`, or on the `NETWORK`."""
         with self._lock:
             if (old := self._active.get((kind, node))) is not None and old.text == text:
                 return

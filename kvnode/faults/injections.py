@@ -8,6 +8,7 @@ from typing import Final, Literal, NamedTuple
 from kvnode.faults.sites import Site, shown
 
 LAST_MAX: Final = 3
+"""The number of faults that `last_faults` names, besides a lost reply and a lost lock."""
 
 Kind = Literal[
     "delay", "refusal", "lost request", "lost reply", "lost lock", "crash", "stale read", "slow write", "expiry"
@@ -52,9 +53,9 @@ def last_faults(injections: Iterable[Injection]) -> str:
     harmful = [each for each in latest_first if each.kind != "delay"] or latest_first
     texts: dict[object, str] = {}
     # These change data behind the program's back, so later refusals must not crowd them out.
-    unnamed: set[Kind | None] = {"lost reply", "lost lock"}
+    must_name: set[Kind | None] = {"lost reply", "lost lock"}
     for each in harmful:
-        if len(texts) < LAST_MAX or each.kind in unnamed:
+        if len(texts) < LAST_MAX or each.kind in must_name:
             texts.setdefault((each.kind, each.method, each.site), str(each))
-            unnamed.discard(each.kind)
+            must_name.discard(each.kind)
     return f"The last faults of its calls, latest first: {'; '.join(texts.values())}." if texts else ""

@@ -10,7 +10,7 @@ from typing import Literal
 
 from kvclient import InvalidRequest
 from kvclient.units import parse_seconds
-from kvnode.faults.fault_log import FaultLog
+from kvnode.faults.fault_log import NETWORK, FaultLog
 from kvnode.faults.partition import Pair, Sides, format_sides, links_to_cut, parse_sides
 
 Action = Literal["kill", "restart", "pause", "resume"]
@@ -91,7 +91,7 @@ class Faults(ABC):
         except InvalidRequest as error:
             raise ValueError(str(error)) from error
         self._cut(links)
-        self._log.begin("partition", "", f"{'one-way ' if one_way else ''}partition {text}")
+        self._log.begin("partition", NETWORK, f"{'one-way ' if one_way else ''}partition {text}")
 
     def slow(self, *nodes: str, delay: float | timedelta | str) -> None:
         """Add latency between the given nodes and all other nodes, replacing any previous delays.
@@ -106,7 +106,7 @@ class Faults(ABC):
         delay_s = _delay_s(delay)
         slow = set(self._known(nodes))
         self._delay({link for link in permutations(self._nodes, 2) if slow.intersection(link)}, delay_s)
-        self._log.begin("slow", "", f"{','.join(nodes)} slowed by {delay_s:.3g} s")
+        self._log.begin("slow", NETWORK, f"{','.join(nodes)} slowed by {delay_s:.3g} s")
 
     @abstractmethod
     def heal(self) -> None:

@@ -1,7 +1,8 @@
 """Recognizes a program's retries from the order of its calls, so that random faults leave its third attempt alone.
 
 A handler calls A, B and C, and B gets an error. If A and C got theirs next, a correct program would use up its three
-attempts. So all calls count as a retry until the caller has passed B, and is back at B with its next piece of work:
+attempts. So all calls count as a retry until the caller has passed B, and is back at B with its next piece of work.
+In these examples, "!" marks a call that gets an error:
 
     A B!   A B C   A B C!
 
@@ -13,7 +14,9 @@ A call that is spared without need can hide a bug. So X, which the handler has n
     A A!   A   X X!      the program's next loop
     A A!   X!            an `except` branch, which counts as the second attempt
 
-This is a heuristic, and it sees only the calls of one process.
+A retry *starts over* if it repeats earlier calls too, as A here, and not only the failed one. `call_faults` passes each
+call to `Retries.follow`, and each that gets an error to `Retries.expect`. This is a heuristic, and it sees only the
+calls of one process.
 """
 
 from __future__ import annotations
@@ -48,14 +51,15 @@ class Attempt(IntEnum):
 
 
 @dataclass
-class _Observed:
-    """What the calls of a process have shown. The number of the program's sites limits each set."""
+class _Habits:
+    """What its calls have shown of how a program retries. The number of the program's sites limits each set."""
 
     usual_sites: set[Site] = field(default_factory=set)
     """The sites that a handler may have, because they were called outside a retry, or in one that had started over."""
     usual_lines: set[str] = field(default_factory=set)
     """The lines that were called at another time than between an error and the return to its site."""
     repeated_at_once: set[Site] = field(default_factory=set)
+    """The sites at which a failed call has come again without another call in between."""
     has_repeated: bool = False
     """Whether a failed call has come again at a site whose keys differ, which only a retry explains."""
     has_started_over: bool = False
@@ -69,10 +73,10 @@ class _Observed:
 class _Retry:
     """What a caller has done since an error."""
 
-    observed: _Observed
+    habits: _Habits
     failed: SiteCall
     newest_caller: float
-    """Any later thread or task may carry out the retry too."""
+    """The number of the newest thread or task at the time of the error. Any later one may carry out the retry too."""
     earlier_keys: set[str]
     """The other keys that the failed site has recently had."""
     earlier_sites: set[Site]
@@ -85,11 +89,16 @@ class _Retry:
     has_begun: bool = False
     keys: list[str] = field(default_factory=list)
     """The keys that the failed site has had since the error."""
-    elsewhere: list[Site] = field(default_factory=list)
-    """The calls since the last one at the failed site."""
+    other_sites: list[Site] = field(default_factory=list)
+    """The sites of the calls since the last one at the failed site."""
     has_started_over: bool = False
     """Whether the caller has made earlier calls again, and not only the failed one."""
     is_over: bool = False
+
+    @property
+    def has_returned(self) -> bool:
+        """Whether the caller has been back at the failed site."""
+        return bool(self.keys)
 
     @property
     def is_following(self) -> bool:
@@ -105,45 +114,52 @@ class _Retry:
         """Follow a call, and return its attempt as far as this retry can tell."""
         self.has_begun = True
         # A handler that starts over may reach a new site only now. Otherwise, that is the program's next loop.
-        may_be_in_handler = call.site in self.earlier_sites or self.observed.has_started_over
+        may_be_in_handler = call.site in self.earlier_sites or self.habits.has_started_over
         is_quiet = self.quiet_calls > 0 and may_be_in_handler
         self.quiet_calls = max(0, self.quiet_calls - 1)
-        is_included = not self.is_over and self._includes(call)
+        is_included = not self.is_over and self._advance(call)
         return self.attempt if is_included or is_quiet else Attempt.FIRST
 
-    def _includes(self, call: SiteCall) -> bool:
-        if call.site != self.failed.site:
-            return self._includes_other_site(call)
-        is_repetition = not self.keys and call.key == self.failed.key
+    def _advance(self, call: SiteCall) -> bool:
+        """Note a call, which may end this retry, and return whether the call belongs to the retry."""
+        if call.site == self.failed.site:
+            return self._advance_at_failed_site(call)
+        return self._advance_at_other_site(call)
+
+    def _advance_at_failed_site(self, call: SiteCall) -> bool:
+        is_first_return = not self.has_returned
+        is_repetition = is_first_return and call.key == self.failed.key
         is_in_loop = self._is_in_loop(call.key)
         if is_repetition and self.earlier_keys:
-            self.observed.has_repeated = True
-        if not self.keys and (is_in_loop or self.elsewhere):
+            self.habits.has_repeated = True
+        if is_first_return and (is_in_loop or self.other_sites):
             self.has_started_over = True
-            self.observed.has_started_over = True
+            self.habits.has_started_over = True
         elif is_repetition:
-            self.observed.repeated_at_once.add(call.site)
+            self.habits.repeated_at_once.add(call.site)
         # If the caller has other sites, they get the next error. Otherwise a short run would test only the first.
-        is_included = not self.keys or is_in_loop or bool(self.elsewhere)
+        is_included = is_first_return or is_in_loop or bool(self.other_sites)
         self.is_over = not (is_repetition or is_in_loop)
         self.keys.append(call.key)
-        self.elsewhere.clear()
+        self.other_sites.clear()
         return is_included
 
-    def _includes_other_site(self, call: SiteCall) -> bool:
-        has_returned = bool(self.keys)
-        may_be_in_handler = self.has_started_over or call.site in self.observed.usual_sites
-        is_next_loop = call.site in self.elsewhere and not may_be_in_handler
-        if is_next_loop or call.site in self.outer_sites or (has_returned and self.observed.retries_single_calls):
+    def _advance_at_other_site(self, call: SiteCall) -> bool:
+        may_be_in_handler = self.has_started_over or call.site in self.habits.usual_sites
+        is_next_loop = call.site in self.other_sites and not may_be_in_handler
+        has_left_branch = call.site in self.outer_sites
+        has_retried_single_call = self.has_returned and self.habits.retries_single_calls
+        if is_next_loop or has_left_branch or has_retried_single_call:
             self.is_over = True
             return False
-        self.elsewhere.append(call.site)
-        self.is_over = len(self.elsewhere) - len(set(self.elsewhere)) >= REPEATS_MAX
-        is_usual = may_be_in_handler or call.site.line in self.observed.usual_lines
+        self.other_sites.append(call.site)
+        repeats = len(self.other_sites) - len(set(self.other_sites))
+        self.is_over = repeats >= REPEATS_MAX
+        is_usual = may_be_in_handler or call.site.line in self.habits.usual_lines
         # An `except` branch that uses the failed key repeats the call, or checks its outcome.
         # Only errors lead to it, so it gets its faults in the second attempt, or never.
         is_last_repetition = call.key == self.failed.key and self.attempt is Attempt.LAST
-        return has_returned or is_usual or is_last_repetition
+        return self.has_returned or is_usual or is_last_repetition
 
     def _is_in_loop(self, key: str) -> bool:
         """Return whether the failed site is in a loop over keys that has started over, and has not yet ended."""
@@ -158,11 +174,11 @@ class Retries:
         self._retries: deque[_Retry] = deque(maxlen=2 * RETRIES_MAX)
         self._unrepeated: deque[tuple[Site, str, Attempt]] = deque(maxlen=RETRIES_MAX)
         """The sites and keys of failed calls. Any caller may repeat one, such as another thread of a pool."""
-        self._restarts: dict[Site, str] = {}
+        self._opening_keys: dict[Site, str] = {}
         """The key with which a retry began at a site, until the site has that key outside the beginning of a retry."""
         self._recent: deque[SiteCall] = deque(maxlen=LOOP_KEYS_MAX)
         self._newest_caller = 0
-        self._observed = _Observed()
+        self._habits = _Habits()
 
     def follow(self, call: SiteCall) -> Attempt:
         """Follow a call, and return the highest attempt to which it may belong."""
@@ -170,32 +186,32 @@ class Retries:
         self._newest_caller = max(self._newest_caller, *call.callers)
         followers = [retry for retry in self._retries.copy() if retry.is_following and retry.concerns(call)]
         retries = [retry for retry in followers if not retry.is_over]
-        is_after_error = any(not retry.keys for retry in retries)
+        is_after_error = any(not retry.has_returned for retry in retries)
         if not is_after_error:
-            self._observed.usual_lines.add(call.site.line)
-        self._note_restart(call, [retry for retry in retries if not retry.has_begun])
+            self._habits.usual_lines.add(call.site.line)
+        self._note_opening(call, [retry for retry in retries if not retry.has_begun])
         attempts = [retry.follow(call) for retry in followers]
         if all(retry.is_over or retry.has_started_over for retry in retries):
-            self._observed.usual_sites.add(call.site)
+            self._habits.usual_sites.add(call.site)
         return max([self._take_unrepeated(call), *attempts])
 
     def is_except_branch(self, site: Site) -> bool:
         """Return whether the line of a site has only been called between an error and the return to its site."""
-        return site.line not in self._observed.usual_lines
+        return site.line not in self._habits.usual_lines
 
-    def _note_restart(self, call: SiteCall, beginning: list[_Retry]) -> None:
+    def _note_opening(self, call: SiteCall, beginning: list[_Retry]) -> None:
         """Recognize a third attempt after an error that seemed to be the first: it begins with the same call."""
-        is_same_start = self._restarts.get(call.site) == call.key
+        is_same_opening = self._opening_keys.get(call.site) == call.key
         if not beginning:
-            if is_same_start:
-                self._restarts.pop(call.site, None)
+            if is_same_opening:
+                self._opening_keys.pop(call.site, None)
         elif not self.is_except_branch(call.site):  # which follows every error
-            self._restarts[call.site] = call.key
-            if is_same_start:
+            self._opening_keys[call.site] = call.key
+            if is_same_opening:
                 for retry in beginning:
                     retry.attempt = Attempt.LAST
                     # A program that never repeats a call has only dropped two pieces of work.
-                    if self._observed.has_repeated:
+                    if self._habits.has_repeated:
                         retry.quiet_calls = QUIET_CALLS
 
     def expect(self, failed: SiteCall, attempt: Attempt) -> None:
@@ -203,29 +219,31 @@ class Retries:
         interrupted = self._interrupted_by(failed)
         for retry in interrupted:
             retry.attempt = Attempt.LAST
-        following = Attempt.SECOND if attempt is Attempt.FIRST and not interrupted else Attempt.LAST
+        next_attempt = Attempt.SECOND if attempt is Attempt.FIRST and not interrupted else Attempt.LAST
         recent = self._recent.copy()
         # The caller is also followed alone, because a concurrent task's call can look like the end of its retry.
         for newest_caller in (self._newest_caller, inf):
             retry = _Retry(
-                self._observed,
+                self._habits,
                 failed,
                 newest_caller,
                 earlier_keys={each.key for each in recent if each.site == failed.site} - {failed.key},
                 earlier_sites={each.site for each in recent},
-                attempt=following,
+                attempt=next_attempt,
                 quiet_calls=QUIET_CALLS if attempt is Attempt.SECOND else 0,
                 outer_sites={each.failed.site for each in interrupted},
             )
             self._retries.append(retry)
         if not interrupted:  # a branch's next call with this key may belong to a much later error
-            self._unrepeated.append((failed.site, failed.key, following))
+            self._unrepeated.append((failed.site, failed.key, next_attempt))
 
     def _interrupted_by(self, failed: SiteCall) -> list[_Retry]:
         """Return the retries in whose `except` branch a call has failed."""
         if not self.is_except_branch(failed.site):
             return []
-        return [each for each in self._retries.copy() if not (each.is_over or each.keys) and each.concerns(failed)]
+        return [
+            each for each in self._retries.copy() if not (each.is_over or each.has_returned) and each.concerns(failed)
+        ]
 
     def cancel(self, call: SiteCall) -> None:
         """Undo `expect`."""
@@ -236,6 +254,7 @@ class Retries:
                 retry.quiet_calls = 0
 
     def _take_unrepeated(self, call: SiteCall) -> Attempt:
+        """Forget the failed call that `call` repeats, and return the attempt of `call`. Without one, it is `FIRST`."""
         for attempt in (Attempt.LAST, Attempt.SECOND):
             with suppress(ValueError, IndexError):  # the latter if another thread has changed the queue
                 self._unrepeated.remove((call.site, call.key, attempt))

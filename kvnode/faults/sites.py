@@ -42,7 +42,7 @@ class SiteCall(NamedTuple):
     callers: tuple[int, ...]
     """The thread or task, and then those that wait for it. A later thread or task has a higher number."""
     library_line: str = ""
-    """As in `Origin`. Only a sweep tells calls apart by this and by `variant`."""
+    """The line of an installed package that makes the call, if any. Only a sweep uses this and `variant`."""
     variant: str = ""
     """What sets a call of the gateway or the command line apart from others, such as "with a condition"."""
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from kvnode.faults.fault_log import FaultLog
+from kvnode.faults.fault_log import NETWORK, FaultLog
 from kvnode.faults.interface import Action, Faults
 from kvnode.faults.partition import Pair
 from kvnode.local import statefile
@@ -39,7 +39,7 @@ class ProcessFaults(Faults):
         """Remove all faults. Raises LocalError, with the node's last log lines, if a node fails to restart."""
         if not self._why_no_proxies:
             self._request(do="heal")
-            self._log.end("", "partition", "slow")
+            self._log.end(NETWORK, "partition", "slow")
         states = running_nodes(self._request)
         for node, state in states.items():
             if state == "paused":

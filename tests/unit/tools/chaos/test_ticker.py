@@ -10,7 +10,7 @@ def test_each_fault_and_each_healing_is_printed_once():
     ticker = Ticker(log, 0, lines.append)
     log.begin("down", "n1", "n1 down")
     ticker.poll()
-    log.injections.append(lambda: [Injection(2 * 10**9, "lost reply", "incr", "shop.py:26", "OutcomeUnknown")])
+    log.injection_sources.append(lambda: [Injection(2 * 10**9, "lost reply", "incr", "shop.py:26", "OutcomeUnknown")])
     log.end_all()
     ticker.poll()
     ticker.poll()
