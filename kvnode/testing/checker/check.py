@@ -40,11 +40,13 @@ def check_history(
     results = {name: CheckerResult(name, promise) for name, promise, _ in RULES}
     keys = by_key(history)
     started_s = perf_counter()
+    shared_steps_left = steps_in_all_max
     for key in keys:
         check = KeyCheck(key, setup(key.key) if callable(setup) else setup)
         allowance = STEPS_PER_OPERATION * len(key.operations)
-        found = check.run(allowance + min(steps_max, steps_in_all_max))
-        steps_in_all_max = max(0, steps_in_all_max - max(0, check.steps - allowance))
+        found = check.run(allowance + min(steps_max, shared_steps_left))
+        beyond_allowance = max(0, check.steps - allowance)
+        shared_steps_left = max(0, shared_steps_left - beyond_allowance)
         for rule in check.rules:
             results.setdefault(rule.name, CheckerResult(rule.name, rule.promise)).keys += 1
         if isinstance(found, Finding):

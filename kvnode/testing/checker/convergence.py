@@ -25,7 +25,7 @@ def applies(history: KeyHistory) -> bool:
 def final_reads(history: KeyHistory) -> list[Operation]:
     """Return a key's successful final reads, or none if the key was modified after the first one began."""
     reads = [operation for operation in history.operations if operation.is_final and operation.is_read]
-    if any(change.call_ns >= reads[0].call_ns for change in history.changes[-1:] if reads):
+    if reads and history.changes and history.changes[-1].call_ns >= reads[0].call_ns:
         return []
     return [read for read in reads if read.is_ok]
 

@@ -104,7 +104,7 @@ def _reads(operation: Operation, history: KeyHistory) -> Iterator[Match]:
 
 
 class Events(list[Event]):
-    """The events of one key."""
+    """The events of one key. Attributes such as `writes` and `strong` are sets of them."""
 
     def __init__(self, history: KeyHistory, setup: Setup) -> None:
         self.setup = setup
@@ -123,14 +123,15 @@ class Events(list[Event]):
         self.touches = self.where(lambda event: event.operation.f == "touch" and event.operation.result)
         self.computed = self.writes & self.where(lambda event: event.access.is_computed)
         self.increments = self.writes & self.where(lambda event: event.operation.f == "incr")
-        self.sums = self.increments & self.where(lambda event: event.operation.saw is None)
+        self.unknown_sums = self.increments & self.where(lambda event: event.operation.saw is None)
         """The increments whose result no client has received."""
         self.writers: dict[Value, int] = defaultdict(int)
-        for write in members(self.writes & ~self.sums):
+        """For each value, the set of the writes that leave it."""
+        for write in members(self.writes & ~self.unknown_sums):
             self.writers[value_after(self[write].operation)] |= 1 << write
-        self._alike: dict[Access, int] = defaultdict(int)
+        self._by_access: dict[Access, int] = defaultdict(int)
         for number, event in enumerate(self[1:], 1):
-            self._alike[event.access] |= 1 << number
+            self._by_access[event.access] |= 1 << number
         self._by_rule: dict[ExtraRule, list[int]] = {}
 
     def where(self, holds: Callable[[Event], object]) -> int:
@@ -153,9 +154,11 @@ class Events(list[Event]):
             operation = self[read].operation
             if version := parse_etag(operation.saw_etag or ""):
                 # A call that writes returns its own version, so its source is the one before.
-                count = (bisect_left if operation.may_change else bisect_right)(versions, version)
-                if count and self[read].found.allows(value_after(self[written[versions[count - 1]]].operation)):
-                    likely[read] = written[versions[count - 1]]
+                bisect = bisect_left if operation.may_change else bisect_right
+                if older_count := bisect(versions, version):
+                    write = written[versions[older_count - 1]]
+                    if self[read].found.allows(value_after(self[write].operation)):
+                        likely[read] = write
         return likely
 
     def is_subject_to(self, rule: Rule) -> bool:
@@ -171,17 +174,22 @@ class Events(list[Event]):
         }
         if subjects.get(rule):
             return True
-        return any(rule.orders(a, b) or (b.is_cached and rule.name == CACHED) for a in self._alike for b in self._alike)
+        if rule.name == CACHED and any(access.is_cached for access in self._by_access):
+            return True
+        return any(rule.orders(a, b) for a in self._by_access for b in self._by_access)
 
     def predecessors(self, rules: Sequence[Rule | ExtraRule]) -> Iterator[int]:
         """Yield, for each event, the set of events that `rules` put directly before it."""
-        alike = self._alike
+        by_access = self._by_access
         orders = [rule.orders for rule in rules if isinstance(rule, Rule)]
-        ordered = {b: sum(alike[a] for a in alike if any(each(a, b) for each in orders)) for b in alike}
-        extras = [self._apply(rule) for rule in rules if isinstance(rule, ExtraRule)]
+        # The sets of different accesses are disjoint, so their sum is their union.
+        ordered_before = {
+            b: sum(by_access[a] for a in by_access if any(each(a, b) for each in orders)) for b in by_access
+        }
+        extras = [self._predecessors_by(rule) for rule in rules if isinstance(rule, ExtraRule)]
         computed = self.computed if COMPUTED in rules else 0
         for number, (operation, access, _) in enumerate(self):
-            before = ordered.get(access, 0) & self._ended_before(operation.call_ns)
+            before = ordered_before.get(access, 0) & self._ended_before(operation.call_ns)
             if access.is_cached and not access.session and any(rule.name == CACHED for rule in rules):
                 before |= self.strong & self._ended_before(operation.call_ns - operation.max_age_ms * 1_000_000)
             # A computed value must not undo a majority delete that began during its computation (R205), so that
@@ -196,7 +204,7 @@ class Events(list[Event]):
     def _ended_before(self, at_ns: int) -> int:
         return (1 << bisect_left(self.ended_ns, at_ns)) - 1
 
-    def _apply(self, rule: ExtraRule) -> list[int]:
+    def _predecessors_by(self, rule: ExtraRule) -> list[int]:
         if rule not in self._by_rule:
             calls = [event.operation for event in self]
             self._by_rule[rule] = [

@@ -46,12 +46,12 @@ class KeyCheck:
         """Return a finding if the history is wrong, and otherwise the verdict of the search."""
         if self._follows_versions():
             return Verdict.EXPLAINED
-        verdict = self._search(self.rules, 0, steps_max)
+        verdict = self._search(self.rules, steps_max)
         return self._explain(steps_max) if verdict is Verdict.CONTRADICTED else verdict
 
     def has_order(self) -> bool:
         """Return whether the search finds an order within its budget."""
-        return self._follows_versions() or self._search(self.rules, 0, STEPS_MAX) is Verdict.EXPLAINED
+        return self._follows_versions() or self._search(self.rules, STEPS_MAX) is Verdict.EXPLAINED
 
     def _follows_versions(self) -> bool:
         """Return whether an order exists that agrees with the versions. If none is found, that proves nothing."""
@@ -61,7 +61,7 @@ class KeyCheck:
         ordering = Ordering(events, self.rules)
         return ordering.search(_STEPS_PER_EVENT * len(events), events.by_version.values()) is Verdict.EXPLAINED
 
-    def _search(self, rules: Sequence[Rule | ExtraRule], ignored: int, steps_max: int) -> Verdict:
+    def _search(self, rules: Sequence[Rule | ExtraRule], steps_max: int, ignored: int = 0) -> Verdict:
         ordering = Ordering(self._events, rules, ignored)
         verdict = ordering.search(steps_max)
         self.steps += max(ordering.steps, len(self._events))
@@ -69,25 +69,39 @@ class KeyCheck:
 
     def _explain(self, steps_max: int) -> Finding:
         """Find the first rule that makes the history wrong, and ignore every operation that this does not need."""
-        events = self._events
-        each_max = 2 * self.steps + 100
-        prefixes = (self.rules[:count] for count in range(1, len(self.rules)))
-        rules = next((each for each in prefixes if self._search(each, 0, each_max) is Verdict.CONTRADICTED), self.rules)
-        masks: dict[Operation, int] = {}
-        for at in members(events.acknowledged & ~1):
-            masks[events[at].operation] = masks.get(events[at].operation, 0) | 1 << at
-        ignored = 0
-        parts = [list(masks.values())]
-        until = self.steps + steps_max
-        while parts and self.steps < until:
-            part = parts.pop()
-            if self._search(rules, ignored | sum(part), each_max) is Verdict.CONTRADICTED:
-                ignored |= sum(part)
-            elif len(part) > 1:
-                parts += [part[: len(part) // 2], part[len(part) // 2 :]]
-        needed = [operation for operation, mask in masks.items() if not mask & ignored][-EVIDENCE_MAX:]
-        values = {value for event in events if event.operation in needed for value in event.found.values} - {ABSENT}
-        evidence = [each for each in self._history.operations if each in needed or value_after(each) in values]
+        search_steps_max = 2 * self.steps + 100
+        rules = self._rules_up_to_broken(search_steps_max)
+        needed = self._needed_operations(rules, search_steps_max, steps_max)[-EVIDENCE_MAX:]
+        found = {value for event in self._events if event.operation in needed for value in event.found.values}
+        found.discard(ABSENT)
+        evidence = [each for each in self._history.operations if each in needed or value_after(each) in found]
         last = max(needed, key=returned_ns)
         message = f"operation {last.index}, {last}, breaks the rule: {rules[-1].promise}"
         return Finding(rules[-1].name, self._history.key, message, evidence)
+
+    def _rules_up_to_broken(self, search_steps_max: int) -> Sequence[Rule | ExtraRule]:
+        """Return the shortest prefix of `rules` that the history contradicts."""
+        for count in range(1, len(self.rules)):
+            if self._search(self.rules[:count], search_steps_max) is Verdict.CONTRADICTED:
+                return self.rules[:count]
+        return self.rules
+
+    def _needed_operations(
+        self, rules: Sequence[Rule | ExtraRule], search_steps_max: int, steps_max: int
+    ) -> list[Operation]:
+        """Return operations that suffice to contradict `rules`, by trying to ignore ever smaller parts of them."""
+        events = self._events
+        events_of: dict[Operation, int] = {}
+        for at in members(events.acknowledged & ~1):  # event 0 is the key's initial absence
+            operation = events[at].operation
+            events_of[operation] = events_of.get(operation, 0) | 1 << at
+        ignored = 0
+        parts = [list(events_of.values())]
+        until = self.steps + steps_max
+        while parts and self.steps < until:
+            part = parts.pop()
+            if self._search(rules, search_steps_max, ignored | sum(part)) is Verdict.CONTRADICTED:
+                ignored |= sum(part)
+            elif len(part) > 1:
+                parts += [part[: len(part) // 2], part[len(part) // 2 :]]
+        return [operation for operation, own in events_of.items() if not own & ignored]

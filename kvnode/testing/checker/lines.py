@@ -70,14 +70,16 @@ class Reader:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._number = 0
+        self._line_number = 0
         self._open: dict[int, int] = {}
+        """For each process with an operation in flight, its place in `operations`."""
         self._retired: dict[int, int] = {}
+        """For each process that has had an unknown outcome, the number of that line."""
         self.operations: list[Operation] = []
 
     def parse_line(self, number: int, text: str) -> None:
         """Parse line `number` of the file. Raises HistoryError if it is invalid."""
-        self._number = number
+        self._line_number = number
         if not text.strip():
             return
         try:
@@ -144,7 +146,7 @@ class Reader:
         if at_ns < invoked.call_ns:
             raise self._error(f"completes at {at_ns}, before its invoke at {invoked.call_ns}: use one monotonic clock")
         if status == "info":
-            self._retired[process] = self._number
+            self._retired[process] = self._line_number
         is_ok = status == "ok"
         result = line.get("result", True) is not False
         has_value = is_ok and (invoked.f in RETURNS_VALUE or not result)
@@ -154,7 +156,7 @@ class Reader:
             return_ns=None if status == "info" else at_ns,
             result=result,
             saw=self._value(line) if has_value else None,
-            saw_etag=self._text(line, "etag") or None if is_ok else None,
+            saw_etag=(self._text(line, "etag") or None) if is_ok else None,
             node=self._text(line, "node") or invoked.node,
             error=self._text(line, "error"),
             expires_ns=None if line.get("expires") is None else self._integer(line, "expires"),
@@ -179,4 +181,4 @@ class Reader:
         return text
 
     def _error(self, message: str) -> HistoryError:
-        return HistoryError(f"{self._name}, line {self._number} {message}.")
+        return HistoryError(f"{self._name}, line {self._line_number} {message}.")

@@ -1,4 +1,7 @@
-"""One operation as its client observed it: the request, the response, and their times."""
+"""The unit of a history: one call on one key, with the request, the response and their times.
+
+The short names `f`, "ok", "fail" and "info" are those of Jepsen's histories.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ Function = Literal["read", "write", "cas", "create", "delete", "incr", "exists",
 """The kinds of operation. docs/development/formats.md says how each call of the client is recorded."""
 Mode = Literal["strong", "quorum", "eventual"]
 Status = Literal["ok", "fail", "info"]
+"""It is "ok" after a definite response, "fail" if the call had no effect, and "info" if its outcome is unknown."""
 Value = str | int | None
 """A key's value; None means absent. Workloads write each value only once, which makes the checkers fast and precise."""
 
@@ -122,11 +126,8 @@ class Operation:
 
 def describe(operation: Operation) -> str:
     """Return a short description of an operation, such as `cas(n1-4) over n2-3 -> refused, saw n2-9`."""
-    text = (
-        operation.f
-        if operation.mode == "strong"
-        else f"{'session' if operation.session else operation.mode} {operation.f}"
-    )
+    level = "session" if operation.session else operation.mode
+    text = operation.f if operation.mode == "strong" else f"{level} {operation.f}"
     if operation.value is not None:
         text += f"({operation.value})"
     if operation.copies is not None:

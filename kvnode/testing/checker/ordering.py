@@ -8,6 +8,9 @@ systematic search by weighting constraints", 2004). The problem is NP-complete, 
 
 An expiry or an eviction is no write: the source of a read that finds nothing may be the value that was removed. It
 therefore cannot replace a later write. For the same reason, a `touch` is a read (R109).
+
+As in `events`, an event is a number and a set of events is a bitmask, so `writes >> event & 1` tests membership. A call
+that reads and then writes, such as an increment, is a *dependent* write, and its read is the event `write - 1`.
 """
 
 from __future__ import annotations
@@ -25,9 +28,12 @@ from kvnode.testing.checker.rules import CHOSEN, COMPUTED, COUNTERS, UNIQUE, Ext
 
 _REMAINDERS_MAX: Final = 4096
 _CHANGES_PER_STEP: Final = 50
-_TRAIL_BITS_MAX: Final = 8 << 30
+_UNDO_BITS_MAX: Final = 8 << 30
 """The memory for undoing choices. An entry takes up to one bit for each event."""
-# The sets of events that change during the search:
+_INITIAL_WRITE: Final = 1
+"""The set of event 0 alone."""
+_ALL: Final = -1
+# The indexes in `Ordering._sets` of the sets of events that change during the search:
 _OPEN: Final = 0  # reads that need a source
 _URGENT: Final = 1  # reads that a choice has added or narrowed
 _APPLIED: Final = 2  # writes that took effect
@@ -55,8 +61,12 @@ class Ordering:
         required = events.acknowledged & ~ignored
         size = len(events)
         applied = required & events.writes
-        self._sets = [required & ~applied, 0, applied, applied & events.strong, 0, events.sums]
-        self._upto = [1 | 1 << number for number in range(size)]
+        self._sets = [0] * 6
+        self._sets[_OPEN] = required & ~applied
+        self._sets[_APPLIED] = applied
+        self._sets[_DECIDED] = applied & events.strong
+        self._sets[_UNSUMMED] = events.unknown_sums
+        self._up_to = [_INITIAL_WRITE | 1 << number for number in range(size)]
         """For each event, those at or before its position. Its writes are the transitive closure of `_next`."""
         self._next: list[list[int]] = [[] for _ in events]
         self._source: list[int | None] = [None] * size
@@ -64,20 +74,19 @@ class Ordering:
         self._value = [value_after(event.operation) for event in events]
         self._lifetime = [(-NEVER_NS, NEVER_NS)] * size
         """For each write, when strong reads last found its value, and when they first found it removed."""
-        self._trail: list[tuple[list[Any], int | slice, Any]] = []
+        self._undo_log: list[tuple[list[Any], int | slice, Any]] = []
+        """For each change since the search began: the list, the index and the former value."""
         self._failures: Counter[int] = Counter()
-        self._atomic = events.dependent & ~(0 if COUNTERS in rules else events.increments) if UNIQUE in rules else 0
+        self._atomic = _atomic_writes(events, rules)
         self._may_vanish = bool(events.setup.may_evict or events.where(lambda event: event.operation.ttl_ms > 0))
         rising = events.increments & events.where(
             lambda event: event.operation.f == "incr" and amount(event.operation) > 0
         )
-        self._only_rises = events.writes == rising | 1 and COUNTERS in rules and not self._may_vanish
+        self._only_rises = events.writes == rising | _INITIAL_WRITE and COUNTERS in rules and not self._may_vanish
         exact = events.where(lambda event: not event.found.is_negated and ABSENT not in event.found.values)
-        self._plain = sum(
-            1 << at for at in members(exact) if events.writers[self._found[at].values[0]].bit_count() == 1
-        )
-        self._plain |= sum(1 << at for at in events.likely_sources)
-        self._phases = (exact, events.where(lambda event: event.found != ANYTHING), -1)
+        with_one_writer = (at for at in members(exact) if events.writers[self._found[at].values[0]].bit_count() == 1)
+        self._easy_reads = _set_of(with_one_writer) | _set_of(events.likely_sources)
+        self._read_priorities = (exact, events.where(lambda event: event.found != ANYTHING), _ALL)
 
     @property
     def steps(self) -> int:
@@ -95,7 +104,7 @@ class Ordering:
                 choices.pop()
                 if not choices:
                     return Verdict.CONTRADICTED
-            if self.steps > steps_max or len(self._trail) * len(self._events) > _TRAIL_BITS_MAX:
+            if self.steps > steps_max or len(self._undo_log) * len(self._events) > _UNDO_BITS_MAX:
                 return Verdict.TOO_HARD
         return Verdict.EXPLAINED
 
@@ -105,43 +114,46 @@ class Ordering:
             return next(members(urgent))
         if failed := [read for read in self._failures if waiting >> read & 1]:
             return max(failed, key=self._failures.__getitem__)
-        if plain := waiting & self._plain:
-            return plain.bit_length() - 1  # from the end, so that each new edge changes the closure of few events
-        return next(read for phase in self._phases for read in members(waiting & phase))
+        if easy := waiting & self._easy_reads:
+            return easy.bit_length() - 1  # from the end, so that each new edge changes the closure of few events
+        return next(read for reads in self._read_priorities for read in members(waiting & reads))
 
     def _try_sources(self, read: int) -> Iterator[bool]:
         """Yield once for each source that `read` can have, with that choice in effect."""
-        mark = len(self._trail)
+        mark = len(self._undo_log)
         is_dead_end = True
         for write, value in self._sources(read):
             self._tries += 1
             if self._bind(read, write, value):
                 is_dead_end = False
                 yield True
-            while len(self._trail) > mark:
-                values, at, old = self._trail.pop()
+            while len(self._undo_log) > mark:
+                values, at, old = self._undo_log.pop()
                 values[at] = old
         if is_dead_end:
             self._failures[read] += 1
 
     def _set(self, values: list[Any], at: int, value: object) -> None:
-        self._trail.append((values, at, values[at]))
+        self._undo_log.append((values, at, values[at]))
         values[at] = value
 
-    def _include(self, which: int, event: int, *, is_member: bool = True) -> None:
+    def _set_member(self, which: int, event: int, *, is_member: bool = True) -> None:
         if self._sets[which] >> event & 1 != is_member:
             self._set(self._sets, which, self._sets[which] ^ 1 << event)
 
     # -- the order
 
     def _apply_rules(self) -> bool:
-        upto = self._upto
+        """Add the edges that the rules require. Return False if they contradict each other."""
+        up_to = self._up_to
         backward = []
         for event, direct in enumerate(self._events.predecessors(self._rules)):
-            before = direct & ~self._ignored | (self._events.dependent & 1 << event) >> 1
-            backward += [(earlier, event) for earlier in members(before >> event << event)]
-            for earlier in self._latest(before & (1 << event) - 1):
-                upto[event] |= upto[earlier]
+            own_read = (self._events.dependent & 1 << event) >> 1
+            before = (direct & ~self._ignored) | own_read
+            lower_numbers = (1 << event) - 1
+            backward += [(earlier, event) for earlier in members(before & ~lower_numbers)]
+            for earlier in self._latest(before & lower_numbers):
+                up_to[event] |= up_to[earlier]
                 self._next[earlier].append(event)
         return self._order(backward)
 
@@ -149,25 +161,27 @@ class Ordering:
         """Yield some of `events`, such that each of the others precedes one of them."""
         while events:
             yield (last := events.bit_length() - 1)
-            events &= ~self._upto[last]
+            events &= ~self._up_to[last]
 
     def _order(self, edges: list[tuple[int, int]]) -> bool:
         """Put the first event of each pair at or before the second. Return False if that is a contradiction."""
-        upto = self._upto
+        up_to = self._up_to
         writes = self._events.writes
         while edges:
             first, second = edges.pop()
-            if upto[second] >> first & 1:
+            if up_to[second] >> first & 1:
                 continue
-            self._trail.append((self._next[first], slice(-1, None), ()))
+            self._undo_log.append((self._next[first], slice(-1, None), ()))  # undoes the append
             self._next[first].append(second)
-            before, later = upto[first] & writes, [second]  # adding a read would change every later event
+            before = up_to[first] & writes  # adding a read would change every later event
+            later = [second]
             while later:
                 event = later.pop()
-                if new := before & ~upto[event]:
-                    if before >> event & 1 and any(upto[at] >> event & 1 for at in self._latest(new)):
+                if new := before & ~up_to[event]:
+                    is_cycle = before >> event & 1 and any(up_to[at] >> event & 1 for at in self._latest(new))
+                    if is_cycle:
                         return False
-                    self._set(upto, event, upto[event] | new)
+                    self._set(up_to, event, up_to[event] | new)
                     self._changes += 1
                     later += self._next[event]
                     edges += self._keep_atomic(event)
@@ -178,7 +192,7 @@ class Ordering:
         if not self._atomic >> write & 1 or (source := self._source[write - 1]) is None:
             return []
         is_computed = self._events[write].access.is_computed and COMPUTED in self._rules
-        between = self._upto[write] & ~self._upto[source] & self._sets[_APPLIED if is_computed else _DECIDED]
+        between = self._up_to[write] & ~self._up_to[source] & self._sets[_APPLIED if is_computed else _DECIDED]
         return [(other, source) for other in self._latest(between & ~(1 << write))]
 
     # -- sources
@@ -187,15 +201,16 @@ class Ordering:
         """Return the writes that may be the source of `read`, as far as they are not known to be overwritten."""
         if (source := self._source[read]) is not None:
             return 1 << source
-        writes = self._events.writes & ~(self._events.dependent & 2 << read)
-        for write in self._latest(self._upto[read] & writes):
-            writes &= ~self._upto[write] | 1 << write
+        own_write = self._events.dependent & 1 << (read + 1)
+        writes = self._events.writes & ~own_write
+        for write in self._latest(self._up_to[read] & writes):
+            writes &= ~self._up_to[write] | 1 << write
         return writes
 
-    def _begun(self, writes: int, read: int) -> Iterator[int]:
+    def _begun_by(self, writes: int, read: int) -> Iterator[int]:
         """Yield those of `writes` that began before `read` ended, first the ones that are known to precede it."""
         events = self._events
-        for part in (writes & self._upto[read], writes & ~self._upto[read]):
+        for part in (writes & self._up_to[read], writes & ~self._up_to[read]):
             yield from (write for write in members(part) if events[write].operation.call_ns <= events.ended_ns[read])
 
     def _sources(self, read: int) -> Iterator[tuple[int, object]]:
@@ -204,14 +219,18 @@ class Ordering:
         found = self._found[read]
         writes = self._candidates(read)
         free = writes & self._sets[_UNSUMMED]
-        named = writes if found.is_negated else sum(events.writers[value] for value in found.values) | events.sums
+        named = (
+            writes if found.is_negated else sum(events.writers[value] for value in found.values) | events.unknown_sums
+        )
         may_be_removed = self._may_vanish and found.allows(ABSENT)
         possible = writes if may_be_removed else writes & named
         likely = possible & 1 << events.likely_sources[read] if read in events.likely_sources else 0
-        for write in chain(self._begun(likely, read), self._begun(possible & ~likely, read)):
-            is_free = free >> write & 1
-            if found.is_negated if is_free else found.allows(self._value[write]) and self._has_expiry(write, read):
-                yield write, PRESENT if is_free else self._value[write]
+        for write in chain(self._begun_by(likely, read), self._begun_by(possible & ~likely, read)):
+            if free >> write & 1:  # an increment without a known result
+                if found.is_negated:
+                    yield write, PRESENT
+            elif found.allows(self._value[write]) and self._has_expiry(write, read):
+                yield write, self._value[write]
             if may_be_removed and not events.writers[ABSENT] >> write & 1 and self._may_be_removed(write, read):
                 yield write, ABSENT
         if free and not found.is_negated and isinstance(total := found.values[0], int):
@@ -222,17 +241,19 @@ class Ordering:
         events = self._events
         free = self._sets[_UNSUMMED]
         if self._only_rises:  # no sum occurs twice, and none exceeds that of all increments
-            is_taken = events.writers[total] or any(self._value[at] == total for at in members(events.sums & ~free))
-            if is_taken or total > sum(amount(events[at].operation) for at in self._begun(events.increments, read)):
+            is_taken = events.writers[total] or any(
+                self._value[at] == total for at in members(events.unknown_sums & ~free)
+            )
+            if is_taken or total > sum(amount(events[at].operation) for at in self._begun_by(events.increments, read)):
                 return
-        amounts = {write: amount(events[write].operation) for write in self._begun(free, read)}
+        amounts = {write: amount(events[write].operation) for write in self._begun_by(free, read)}
         starts = writes & ~self._sets[_REPLACED]
         for write in amounts:
             if self._source[write - 1] is not None:
                 starts |= self._candidates(write - 1)
-            elif self._upto[read] >> write & 1:  # it has overwritten the value that it was added to
+            elif self._up_to[read] >> write & 1:  # it has overwritten the value that it was added to
                 starts |= events.writes & ~self._sets[_REPLACED]
-        bases = [self._value[write] or 0 for write in self._begun(starts & ~free, read)] + [0] * self._may_vanish
+        bases = [self._value[write] or 0 for write in self._begun_by(starts & ~free, read)] + [0] * self._may_vanish
         for write, last in amounts.items():
             gaps = {total - last - base for base in bases if isinstance(base, int)}
             if writes >> write & 1 and _may_sum_to(gaps, [each for at, each in amounts.items() if at != write]):
@@ -267,65 +288,72 @@ class Ordering:
         events = self._events
         todo = [(write, read)]
         done = set()
-        begun = sum(1 << touch for touch in self._begun(events.touches, read))
+        begun = _set_of(self._begun_by(events.touches, read))
         while todo:
             write, read = todo.pop()
             touches = []
             since_ns = -NEVER_NS
-            for touch in self._begun(begun, read):
+            for touch in self._begun_by(begun, read):
                 sources = self._candidates(touch)
-                if any(self._begun(sources & 1 << write, touch)):
+                if any(self._begun_by(sources & 1 << write, touch)):
                     touches.append(touch)
                     is_past = events[read].access.is_strong and events.ended_ns[touch] < events[read].operation.call_ns
-                    if is_past and not self._ignored >> touch & 1 and list(self._begun(sources, touch)) == [write]:
+                    if is_past and not self._ignored >> touch & 1 and list(self._begun_by(sources, touch)) == [write]:
                         since_ns = max(since_ns, events[touch].operation.call_ns)
             yield from (events[touch].operation for touch in touches if events.ended_ns[touch] >= since_ns)
             if since_ns == -NEVER_NS and write not in done:
                 done.add(write)
                 yield events[write].operation
                 if _keeps_expiry(events[write].operation):
-                    todo += [(source, write - 1) for source in self._begun(self._candidates(write - 1), write - 1)]
+                    todo += [(source, write - 1) for source in self._begun_by(self._candidates(write - 1), write - 1)]
 
     def _bind(self, read: int, write: int, value: object) -> bool:
         """Make `write` the source of `read`, which found `value`. Return False if that is a contradiction."""
         events = self._events
         sets = self._sets
         self._set(self._source, read, write)
-        self._include(_OPEN, read, is_member=False)
+        self._set_member(_OPEN, read, is_member=False)
         edges = [(write, read), (read, write)]
-        if self._atomic >> read + 1 & 1:
+        if self._atomic >> (read + 1) & 1:
             if sets[_REPLACED] >> write & 1:
                 return False
-            self._include(_REPLACED, write)
+            self._set_member(_REPLACED, write)
         if isinstance(value, int) and sets[_UNSUMMED] >> write & 1 and not self._fix_sum(write, value):
             return False
         if events[read].access.is_strong:
-            present_ns, absent_ns = self._lifetime[write]
-            if value is ABSENT:
-                absent_ns = min(absent_ns, events.ended_ns[read])
-            else:
-                present_ns = max(present_ns, events[read].operation.call_ns)
-            if absent_ns < present_ns:
+            if not self._narrow_lifetime(write, read, is_absent=value is ABSENT):
                 return False
-            self._set(self._lifetime, write, (present_ns, absent_ns))
         elif events[write].access.is_strong and (write > read or self._ignored >> write & 1) and CHOSEN in self._rules:
             later = members(events.strong >> read << read)
             edges += [(write, at) for at in later if events[at].operation.call_ns > events.ended_ns[read]][::-1]
         old = sets[_APPLIED], sets[_DECIDED]
         if (events.dependent & ~sets[_APPLIED]) >> write & 1:
-            self._include(_OPEN, write - 1)
-        self._include(_APPLIED, write)
+            self._set_member(_OPEN, write - 1)
+        self._set_member(_APPLIED, write)
         if events[read].access.is_strong or events[write].access.is_strong:
-            self._include(_DECIDED, write)
-        affected = self._atomic & (2 << read if old == (sets[_APPLIED], sets[_DECIDED]) else -1)
+            self._set_member(_DECIDED, write)
+        have_sets_grown = old != (sets[_APPLIED], sets[_DECIDED])
+        affected = self._atomic & (_ALL if have_sets_grown else 1 << (read + 1))
         return self._order(edges) and self._order([edge for at in members(affected) for edge in self._keep_atomic(at)])
+
+    def _narrow_lifetime(self, write: int, read: int, *, is_absent: bool) -> bool:
+        """Note that a strong read has found the value of `write`, or its removal. Return False if it came back."""
+        present_ns, absent_ns = self._lifetime[write]
+        if is_absent:
+            absent_ns = min(absent_ns, self._events.ended_ns[read])
+        else:
+            present_ns = max(present_ns, self._events[read].operation.call_ns)
+        if absent_ns < present_ns:
+            return False
+        self._set(self._lifetime, write, (present_ns, absent_ns))
+        return True
 
     def _fix_sum(self, write: int, total: Value) -> bool:
         """Give an increment the result `total`. Return False if its source rules that out."""
         assert isinstance(total, int)
         found = before_incr(self._events[write].operation, total)
-        self._include(_UNSUMMED, write, is_member=False)
-        self._include(_URGENT, write - 1)
+        self._set_member(_UNSUMMED, write, is_member=False)
+        self._set_member(_URGENT, write - 1)
         self._set(self._value, write, total)
         self._set(self._found, write - 1, found)
         source = self._source[write - 1]
@@ -334,6 +362,17 @@ class Ordering:
         if self._sets[_UNSUMMED] >> source & 1:
             return self._fix_sum(source, found.values[0])
         return found.allows(self._value[source])
+
+
+def _set_of(events: Iterable[int]) -> int:
+    return sum(1 << event for event in events)
+
+
+def _atomic_writes(events: Events, rules: Sequence[Rule | ExtraRule]) -> int:
+    """Return the dependent writes that `rules` require to follow their source directly."""
+    if UNIQUE not in rules:
+        return 0
+    return events.dependent if COUNTERS in rules else events.dependent & ~events.increments
 
 
 def _keeps_expiry(write: Operation) -> bool:

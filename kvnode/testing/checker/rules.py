@@ -131,7 +131,7 @@ class Setup:
     replicas: int = 3
     q1: int = 0
     q2: int = 0
-    """0 stands for a majority."""
+    """`q1` and `q2` are the prepare and accept quorums of Paxos. 0 stands for a majority."""
     clock_error_s: float = inf
     """How far a value's expiry may be from the end of its TTL."""
     may_evict: Callable[[Operation, Operation], bool] | None = None
@@ -150,8 +150,10 @@ class Setup:
             copies = max(q2, operation.copies or 0) if is_write else min(q1, q2, self.replicas - q2 + 1)
         elif operation.copies is not None:
             copies = operation.copies
+        elif operation.max_age_ms:  # the client's cache may have answered
+            copies = 0
         else:
-            copies = 0 if operation.max_age_ms else majority if operation.mode == "quorum" else 1
+            copies = majority if operation.mode == "quorum" else 1
         return Access(
             is_write=is_write,
             is_strong=is_strong,

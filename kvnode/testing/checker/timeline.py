@@ -22,12 +22,12 @@ CONTEXT_MAX: Final = 60
 """Maximum number of surrounding operations drawn with a finding."""
 _OWN_LANES_MAX: Final = 4
 """Beyond this many lanes, processes that do not overlap share one."""
-_STEP: Final = 28
-_LANE: Final = 34
-_BAR: Final = 24
-_LEFT: Final = 92
-_TOP: Final = 12
-_GLYPH: Final = 6.8
+_STEP_PX: Final = 28
+_LANE_PX: Final = 34
+_BAR_PX: Final = 24
+_LEFT_PX: Final = 92
+_TOP_PX: Final = 12
+_GLYPH_PX: Final = 6.8
 _FADE: Final = (
     '<defs><linearGradient id="fade"><stop offset=".3" stop-color="white"/><stop offset="1" stop-color="black"/>'
     '</linearGradient><mask id="open" maskContentUnits="objectBoundingBox"><rect width="1" height="1" '
@@ -82,8 +82,7 @@ document.addEventListener("mousemove", (event) => {
 """
 
 
-HEADINGS: Final = (
-    # header row of the verdict table
+_VERDICT_HEADINGS: Final = (
     '<tr><th>Checker<th>Guarantee<th class="number">Keys<th class="number">Seconds<th>Verdict</tr>'
 )
 
@@ -111,7 +110,7 @@ def page(report: Report, operations: Sequence[Operation], title: str) -> str:
 
 def verdicts(checkers: Iterable[CheckerResult]) -> str:
     """Return a table with the verdict on each guarantee."""
-    return f"<table>{HEADINGS}{''.join(map(_verdict_row, checkers))}</table>"
+    return f"<table>{_VERDICT_HEADINGS}{''.join(map(_verdict_row, checkers))}</table>"
 
 
 def document(title: str, parts: Iterable[str], style: str = "") -> str:
@@ -236,20 +235,20 @@ def render_svg(
     labels: Labels = _LABELS,
 ) -> str:
     """Return an SVG timeline of `operations`. Those that are not in `evidence` are drawn faintly."""
-    bars, places = _laid_out(operations, faults, labels)
+    bars, x_of = _laid_out(operations, faults, labels)
     lanes = 1 + max(bar.lane for bar in bars)
-    width = round(max(bar.right for bar in bars)) + 3 * _STEP
-    height = _TOP + _LANE * (lanes + len(faults)) + 24
+    width = round(max(bar.right for bar in bars)) + 3 * _STEP_PX
+    height = _TOP_PX + _LANE_PX * (lanes + len(faults)) + 24
     known = {operation.index for operation in evidence}
     last = max((operation for operation in evidence if operation.return_ns), key=returned_ns, default=None)
-    drawn = [_lane_text(bars, lane, width, labels) for lane in range(lanes)]
+    drawn = [_lane_svg(bars, lane, width, labels) for lane in range(lanes)]
     for bar in bars:
-        kind = _kind(bar.operation) + (" open" if bar.is_open else "")
+        kind = _css_classes(bar.operation) + (" open" if bar.is_open else "")
         kind += "" if bar.operation.index in known else " aside"
         kind += " last" if last is not None and bar.operation.index == last.index else ""
-        drawn.append(_bar_text(bar, kind, labels))
-    drawn += [_fault_text(fault, lane, places, width) for lane, fault in enumerate(faults, lanes)]
-    drawn += _scale(places, height, min(places) if zero_ns is None else zero_ns, labels)
+        drawn.append(_bar_svg(bar, kind, labels))
+    drawn += [_fault_svg(fault, lane, x_of, width) for lane, fault in enumerate(faults, lanes)]
+    drawn += _axis_labels(x_of, height, min(x_of) if zero_ns is None else zero_ns, labels)
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
         f' role="img" aria-label="{len(operations)} operations on a timeline">{_FADE}{"".join(drawn)}</svg>'
@@ -260,28 +259,34 @@ def _laid_out(
     operations: Sequence[Operation], faults: Sequence[Fault], labels: Labels
 ) -> tuple[list[_Bar], dict[int, float]]:
     """Return a bar for each operation and the x coordinate of each time."""
-    places = _placed(operations, faults, labels)
-    end = max(places.values()) + _STEP
-    free: list[float] = []
-    owner: dict[int, int] = {}
+    x_of = _x_coordinates(operations, faults, labels)
+    end = max(x_of.values()) + _STEP_PX
+    free_from: list[float] = []  # for each lane, the x coordinate at which its last bar ends
+    lane_of: dict[int, int] = {}
     bars: list[_Bar] = []
     for operation in operations:
-        left = places[operation.call_ns]
+        left = x_of[operation.call_ns]
         is_open = operation.return_ns is None
-        right = max(end, left + _width(operation, labels)) if is_open else places[_end_ns(operation)]
-        lane = owner.get(operation.process, -1)
-        if lane < 0 or free[lane] > left:
-            vacant = (number for number, until in enumerate(free) if until <= left)
-            lane = len(free) if len(free) < _OWN_LANES_MAX else next(vacant, len(free))
-            if lane == len(free):
-                free.append(0)
-            owner[operation.process] = lane
-        free[lane] = right + 4
+        right = max(end, left + _width(operation, labels)) if is_open else x_of[_end_ns(operation)]
+        lane = lane_of.get(operation.process)
+        if lane is None or free_from[lane] > left:
+            lane = lane_of[operation.process] = _free_lane(free_from, left)
+            if lane == len(free_from):
+                free_from.append(0)
+        free_from[lane] = right + 4
         bars.append(_Bar(operation, lane, left, right, is_open))
-    return bars, places
+    return bars, x_of
 
 
-def _placed(operations: Sequence[Operation], faults: Sequence[Fault], labels: Labels) -> dict[int, float]:
+def _free_lane(free_from: Sequence[float], left: float) -> int:
+    """Return a new lane, or else, if there are many already, the first that is free at `left`."""
+    new = len(free_from)
+    if new < _OWN_LANES_MAX:
+        return new
+    return next((lane for lane, x in enumerate(free_from) if x <= left), new)
+
+
+def _x_coordinates(operations: Sequence[Operation], faults: Sequence[Fault], labels: Labels) -> dict[int, float]:
     """Return the x coordinate of each time, in order and spaced so that every bar fits its label."""
     ends: dict[int, list[Operation]] = {}
     for operation in operations:
@@ -291,19 +296,19 @@ def _placed(operations: Sequence[Operation], faults: Sequence[Fault], labels: La
     last = max(ends)
     for fault in faults:
         ends = {int(moment): [] for moment in (fault.began_ns, fault.ended_ns) if first < moment < last} | ends
-    places: dict[int, float] = {}
-    at = _LEFT + 0.0
+    x_of: dict[int, float] = {}
+    at = _LEFT_PX + 0.0
     for moment in sorted(ends):
         for operation in ends[moment]:
             if operation.return_ns is not None:
-                at = max(at, places.get(operation.call_ns, at) + _width(operation, labels))
-        places[moment] = at
-        at += _STEP
-    return places
+                at = max(at, x_of.get(operation.call_ns, at) + _width(operation, labels))
+        x_of[moment] = at
+        at += _STEP_PX
+    return x_of
 
 
 def _width(operation: Operation, labels: Labels) -> float:
-    return 14 + _GLYPH * len(labels.bar(operation))
+    return 14 + _GLYPH_PX * len(labels.bar(operation))
 
 
 def _label(operation: Operation) -> str:
@@ -315,54 +320,54 @@ def _label(operation: Operation) -> str:
     return f"{operation.f} {'' if operation.value is None else operation.value}".strip()
 
 
-def _kind(operation: Operation) -> str:
+def _css_classes(operation: Operation) -> str:
     kind = "refused" if not operation.result else operation.f
     kind = kind if kind in ("read", "delete", "refused") else "write"
     return kind if operation.is_strong else f"{kind} eventual"
 
 
-def _bar_text(bar: _Bar, kind: str, labels: Labels) -> str:
-    top = _TOP + _LANE * bar.lane + (_LANE - _BAR) / 2
+def _bar_svg(bar: _Bar, kind: str, labels: Labels) -> str:
+    top = _TOP_PX + _LANE_PX * bar.lane + (_LANE_PX - _BAR_PX) / 2
     return (
         f'<g class="operation {kind}" data-tip="{escape(labels.tip(bar.operation))}">'
-        f'<rect class="bar" x="{bar.left:g}" y="{top:g}" width="{bar.right - bar.left:g}" height="{_BAR}" rx="4"/>'
+        f'<rect class="bar" x="{bar.left:g}" y="{top:g}" width="{bar.right - bar.left:g}" height="{_BAR_PX}" rx="4"/>'
         f'<text class="say" x="{bar.left + 6:g}" y="{top + 16:g}">{escape(labels.bar(bar.operation))}</text></g>'
     )
 
 
-def _fault_text(fault: Fault, lane: int, places: Mapping[int, float], width: float) -> str:
+def _fault_svg(fault: Fault, lane: int, x_of: Mapping[int, float], width: float) -> str:
     """Return a band for the time of a fault, as far as it is within the figure."""
-    left = places.get(fault.began_ns, _LEFT - _STEP / 4)
-    right = width if fault.ended_ns > max(places) else places[int(fault.ended_ns)]
-    top = _TOP + _LANE * lane + (_LANE - _BAR) / 2
-    text_x = max(_LEFT, min(left + 6, width - _GLYPH * len(fault.text)))
+    left = x_of.get(fault.began_ns, _LEFT_PX - _STEP_PX / 4)
+    right = width if fault.ended_ns > max(x_of) else x_of[int(fault.ended_ns)]
+    top = _TOP_PX + _LANE_PX * lane + (_LANE_PX - _BAR_PX) / 2
+    text_x = max(_LEFT_PX, min(left + 6, width - _GLYPH_PX * len(fault.text)))
     return (
         f'<g class="fault"><text class="who" x="4" y="{top + 16:g}">fault</text>'
-        f'<rect class="bar" x="{left:g}" y="{top:g}" width="{right - left:g}" height="{_BAR}"/>'
+        f'<rect class="bar" x="{left:g}" y="{top:g}" width="{right - left:g}" height="{_BAR_PX}"/>'
         f'<text class="say" x="{text_x:g}" y="{top + 16:g}">{escape(fault.text)}</text></g>'
     )
 
 
-def _lane_text(bars: Sequence[_Bar], lane: int, width: float, labels: Labels) -> str:
-    y = _TOP + _LANE * (lane + 0.5)
+def _lane_svg(bars: Sequence[_Bar], lane: int, width: float, labels: Labels) -> str:
+    y = _TOP_PX + _LANE_PX * (lane + 0.5)
     callers = list(dict.fromkeys(labels.caller(bar.operation) for bar in bars if bar.lane == lane))
-    shown = 2 if len("".join(callers[:2])) < _LEFT / _GLYPH else 1
+    shown = 2 if len("".join(callers[:2])) < _LEFT_PX / _GLYPH_PX else 1
     who = ",".join(callers[:shown]) + ("\u2026" if len(callers) > shown else "")
     return (
-        f'<line class="lane" x1="0" y1="{y + _LANE / 2:g}" x2="{width}" y2="{y + _LANE / 2:g}"/>'
+        f'<line class="lane" x1="0" y1="{y + _LANE_PX / 2:g}" x2="{width}" y2="{y + _LANE_PX / 2:g}"/>'
         f'<text class="who" x="4" y="{y + 4:g}">{who}</text>'
     )
 
 
-def _scale(places: Mapping[int, float], height: float, first: int, labels: Labels) -> list[str]:
+def _axis_labels(x_of: Mapping[int, float], height: float, first: int, labels: Labels) -> list[str]:
     """Return as many time-axis labels as fit, in milliseconds since the time `first`."""
     until = 0.0
     texts = []
-    for moment, x in places.items():
+    for moment, x in x_of.items():
         text = labels.time(moment - first)
         if x >= until:
             texts.append(f'<text class="when" x="{x:g}" y="{height - 8:g}">{text}</text>')
-            until = x + _GLYPH * len(text) + 12
+            until = x + _GLYPH_PX * len(text) + 12
     return texts
 
 

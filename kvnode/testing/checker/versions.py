@@ -14,9 +14,10 @@ ETags that are not kvnode versions are compared for equality only.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvclient.wire.values import Version, parse_etag
 from kvnode.testing.checker.keyed import (
@@ -63,25 +64,30 @@ def _unknown_etag(history: KeyHistory) -> Iterator[Finding]:
             yield Finding(NAME, history.key, message, [change])
 
 
+class _Response(NamedTuple):
+    version: Version
+    operation: Operation
+
+
 def _not_increasing(history: KeyHistory) -> Iterator[Finding]:
-    responses = [(version, operation) for version, operation in _versions(history) if operation.is_strong]
-    by_return = iter(sorted(responses, key=lambda response: returned_ns(response[1])))
-    ended = next(by_return, None)
-    greatest: tuple[Version, Operation] | None = None
+    responses = [response for response in _responses(history) if response.operation.is_strong]
+    by_return = deque(sorted(responses, key=lambda response: returned_ns(response.operation)))
+    greatest: _Response | None = None  # among those that returned before `operation` began
     absent_intervals = AbsentIntervals(operation for operation in history.operations if _may_be_absent(operation))
     for version, operation in responses:
-        while ended is not None and returned_ns(ended[1]) < operation.call_ns:
-            greatest = ended if greatest is None or ended[0] > greatest[0] else greatest
-            ended = next(by_return, None)
-        if greatest is None or version > greatest[0] or (version == greatest[0] and not operation.may_change):
+        while by_return and returned_ns(by_return[0].operation) < operation.call_ns:
+            ended = by_return.popleft()
+            if greatest is None or ended.version > greatest.version:
+                greatest = ended
+        if greatest is None or version > greatest.version or (version == greatest.version and not operation.may_change):
             continue
-        if absent_intervals.may_lie_between(greatest[1], operation):
-            continue
-        message = (
-            f"operation {operation.index}, {describe(operation)}, returned a version no greater than the one that "
-        )
-        message += f"operation {greatest[1].index}, {describe(greatest[1])}, returned earlier"
-        yield Finding(NAME, history.key, message, [greatest[1], operation])
+        earlier = greatest.operation
+        if not absent_intervals.may_lie_between(earlier, operation):
+            message = (
+                f"operation {operation.index}, {describe(operation)}, returned a version no greater than the one that"
+                f" operation {earlier.index}, {describe(earlier)}, returned earlier"
+            )
+            yield Finding(NAME, history.key, message, [earlier, operation])
 
 
 class AbsentIntervals:
@@ -113,8 +119,8 @@ def _may_be_absent(operation: Operation) -> bool:
     return is_delete or operation.ttl_ms > 0 or (reveals_value(operation) and operation.saw is ABSENT)
 
 
-def _versions(history: KeyHistory) -> Iterator[tuple[Version, Operation]]:
+def _responses(history: KeyHistory) -> Iterator[_Response]:
     for operation in history.operations:
         version = None if operation.saw_etag is None else parse_etag(operation.saw_etag)
         if version is not None:
-            yield version, operation
+            yield _Response(version, operation)
