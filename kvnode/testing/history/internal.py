@@ -29,7 +29,7 @@ def set_zero(history: History, at_ns: int) -> None:
 def begin_final_reads(history: History) -> list[str]:
     """Count this process's further calls as final reads, and return the `Entry.name` of each key of the program."""
     names = dict.fromkeys(record.name for _, record in history._log.share().records() if isinstance(record, Entry))
-    history._log.is_auditing = True
+    history._log.is_in_final_reads = True
     return list(names)
 
 

@@ -41,6 +41,7 @@ class HistoryReport:
     def __init__(self, results: Results) -> None:
         self._results = results
         self._problem = ""
+        """Why a run of `kvnode chaos` has not passed, or nothing."""
         self._untested: Untested = {}
         self.violations: list[str] = list(map(_description, results.violations))
         """The broken promises. Each is a bug in kvnode, provided that every writer of its key was recorded."""
@@ -225,9 +226,9 @@ class HistoryReport:
     def _html(self, seed: int, command: str) -> Iterator[str]:
         results = self._results
         headline, *summary = self._summary()
-        is_clean = self and not self._has_anomalies and not self._problem
-        style = "holds" if is_clean else "violated" if self.violations else "unknown"
-        yield page.headline(headline, style)
+        is_clean = self.verdict == "passed" and not self._has_anomalies and not self._problem
+        unclean_style = "violated" if self.violations else "unknown"
+        yield page.headline(headline, "holds" if is_clean else unclean_style)
         yield page.paragraph(" ".join(summary))
         if command:
             yield page.repetition(seed, command)

@@ -35,28 +35,30 @@ from kvnode.faults.call_faults import CallFaults
 from kvnode.faults.injections import Kind
 from kvnode.faults.sites import Site, SiteCall
 from kvnode.testing.history.recording import callers
-from kvnode.testing.history.recording.calls import Arguments, CallObserver, ObserverWrapper
+from kvnode.testing.history.recording.calls import Arguments
 from kvnode.testing.history.recording.log import Log
+from kvnode.testing.history.recording.observer import CallObserver, ObserverWrapper
 from kvnode.testing.history.recording.recorder import Recorder
 from kvnode.testing.history.recording.records import Origin
 from kvnode.testing.injection.disturbance import UNKNOWN_REASON, Disturbance, unknown
 from kvnode.util import current_request
 
 copy_context = callers.context_with_origin
+"""`kvclient.recording` looks up this name and `join` in the module that injects the faults."""
 
 _READ: Final[tuple[Kind, ...]] = ("delay", "refusal")
 _REPEATED_WRITE: Final[tuple[Kind, ...]] = ("delay", "lost request", "lost reply")
 _WRITE: Final[tuple[Kind, ...]] = (*_REPEATED_WRITE, "refusal")
-_EXPIRED_S: Final = 0.001
+_EXPIRED_ID_TIMEOUT_S: Final = 0.001
 
 
 @dataclass
-class _Outer:
+class _ProgramCall:
     """A call of the program, as the calls that the client makes for it see it."""
 
     method: str
     origin: Origin
-    countdown: int = 0
+    keys_until_fault: int = 0
     """In a batch, the number of keys up to the only one that may get a fault."""
     hidden_update: tuple[Disturbance, OperationId] | None = None
     """The fault that hides the outcome of an `update`, and the id for its write."""
@@ -72,11 +74,11 @@ class _Request:
 
 
 _requests: Final[WeakKeyDictionary[current_request.Request, _Request]] = WeakKeyDictionary()
-_outer: Final[ContextVar[_Outer | None]] = carried(ContextVar("the program's call", default=None))
-_leases: Final[dict[Holder, tuple[int, CallFaults]]] = {}
+_program_call: Final[ContextVar[_ProgramCall | None]] = carried(ContextVar("the program's call", default=None))
+_held_locks: Final[dict[Holder, tuple[int, CallFaults]]] = {}
 """The locks of this process, each with the thread or task that holds it."""
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_leases.clear)  # the parent renews them, so a child cannot take them away
+    os.register_at_fork(after_in_child=_held_locks.clear)  # the parent renews them, so a child cannot take them away
 
 
 def join(client: Store, directory: Path) -> None:
@@ -108,15 +110,15 @@ def _belongs(context: ClientContext, faults: CallFaults) -> bool:
 
 
 @contextmanager
-def _inside(outer: _Outer) -> Iterator[None]:
+def _inside(outer: _ProgramCall) -> Iterator[None]:
     """Mark the calls of the block as parts of `outer`. They keep its line if a blocking call changes its thread."""
-    outer_token = _outer.set(outer)
+    outer_token = _program_call.set(outer)
     origin_token = callers.inherited.set(outer.origin)
     try:
         yield
     finally:
         with suppress(ValueError):  # the garbage collector closes a coroutine in any context
-            _outer.reset(outer_token)
+            _program_call.reset(outer_token)
             callers.inherited.reset(origin_token)
 
 
@@ -148,6 +150,7 @@ class Injector(ObserverWrapper):
                 setattr(store, method, self._wrap_listing(store, method))
 
     def _faults(self) -> CallFaults | None:
+        """Return the faults of the innermost `chaos` block that has not ended."""
         while len(self.blocks) > 1 and not self.blocks[-1].is_active:
             self.blocks = self.blocks[:-1]
         faults = self.blocks[-1]
@@ -158,9 +161,8 @@ class Injector(ObserverWrapper):
         faults = self._faults()
         if faults is None or origin.is_lock or not origin.site:
             return None
-        held = (each for each, (holder, of) in _leases.copy().items() if of is faults and holder in origin.callers)
-        lease = next((each for each in held if each.is_in_use), None)
-        if lease is not None and "lost reply" in possible:
+        holder = _lock_held_by(origin, faults)
+        if holder is not None and "lost reply" in possible:
             possible = (*possible, "lost lock")
         call = self._site_call(faults, method, origin, key)
         served = current_request.served.get()
@@ -170,7 +172,7 @@ class Injector(ObserverWrapper):
         kind = faults.draw(call, possible)
         request.sites.add((call.site, call.variant))
         request.has_fault = kind is not None
-        return kind and self.disturbance(faults, self._context, kind, call, lease)
+        return kind and self.disturbance(faults, self._context, kind, call, holder)
 
     def _site_call(self, faults: CallFaults, method: str, origin: Origin, key: object) -> SiteCall:
         if isinstance(key, Mapping):  # a transaction
@@ -187,29 +189,29 @@ class Injector(ObserverWrapper):
         @wraps(real)
         async def call(*arguments: Any, **options: Any) -> Any:
             run = partial(real, *arguments, **options)
-            outer = _outer.get()
+            outer = _program_call.get()
             key = arguments[0] if arguments else options.get("key")
             if (faults := self._faults()) is None or store._is_internal(key):
                 return await run()
-            if outer is not None and method == "get" and _is_cached(store, key, options):
-                return await run()  # the fault of a batch goes to a key that reaches the cluster
-            if outer is not None:
-                outer.countdown -= 1
-                if outer.countdown:
+            if outer is None:
+                own = _ProgramCall(method, callers.full_origin())
+            else:  # the client makes this call for the program's, as for one key of a batch
+                if method == "get" and _is_cached(store, key, options):
+                    return await run()  # the fault of a batch goes to a key that reaches the cluster
+                outer.keys_until_fault -= 1
+                if outer.keys_until_fault:
                     return await run()
-            own = _Outer(method, callers.full_origin()) if outer is None else _Outer(outer.method, outer.origin)
+                own = _ProgramCall(outer.method, outer.origin)
             with _inside(own):
                 if CALLS[method].shape is Shape.SINGLE:
                     return await self._call(store, method, own, key, run)
-                keys = len(key) if isinstance(key, Sized) and not isinstance(key, str) else 1
-                if method == "get_many" and isinstance(key, Collection) and not isinstance(key, str):
-                    keys -= sum(_is_cached(store, each, options) for each in key)
-                own.countdown = faults.rng.randint(1, keys or 1)
+                own.keys_until_fault = faults.rng.randint(1, _keys_sent(store, method, key, options) or 1)
                 return await run()
 
         return call
 
-    async def _call(self, store: Store, method: str, outer: _Outer, key: Any, run: partial[Any]) -> Any:
+    async def _call(self, store: Store, method: str, outer: _ProgramCall, key: Any, run: partial[Any]) -> Any:
+        """Make a single call, with its fault if one is due."""
         options = run.keywords
         try:
             is_strong = store._level(method, options) == "strong"
@@ -255,13 +257,15 @@ class Injector(ObserverWrapper):
         # A real call usually gives up at the deadline of its id, so that a retry can no longer apply the write.
         is_expired = fault.kind == "lost request" and fault.faults.rng.random() < 0.5
         try:
-            operation_id = Kv.new_operation_id(cast(Kv, store), timeout=_EXPIRED_S if is_expired else timeout_s)
+            operation_id = Kv.new_operation_id(
+                cast(Kv, store), timeout=_EXPIRED_ID_TIMEOUT_S if is_expired else timeout_s
+            )
         except NotConnected:
             fault.put_back()
             return await run()
         hide = partial(fault.write, timeout_s=timeout_s, error=unknown(operation_id), needs_quorum=False)
         if method == "update":
-            cast(_Outer, _outer.get()).hidden_update = fault, operation_id
+            cast(_ProgramCall, _program_call.get()).hidden_update = fault, operation_id
             return await run()
         if CALLS[method].takes_operation_id:
             return await hide(partial(run, operation_id=operation_id))
@@ -279,7 +283,7 @@ class Injector(ObserverWrapper):
 
     async def update(self, submit: Callable[[Any], Awaitable[Any]], call: Update) -> Any:
         """Submit an update. One whose outcome is to be hidden bypasses the queue, which lets nodes forget outcomes."""
-        outer = _outer.get()
+        outer = _program_call.get()
         if outer is None or outer.hidden_update is None:
             return await self.inner.update(submit, call)
         fault, operation_id = outer.hidden_update
@@ -323,7 +327,7 @@ class Injector(ObserverWrapper):
         def call(*arguments: Any, **options: Any) -> Any:
             run = partial(real, *arguments, **options)
             listing = run()  # validates the arguments
-            return listing if _outer.get() else self._list(store, method, run, listing)
+            return listing if _program_call.get() else self._list(store, method, run, listing)
 
         return call
 
@@ -340,15 +344,31 @@ class Injector(ObserverWrapper):
         if may_fail and (fault := self.draw("lock", origin, ["refusal"])):
             raise fault.refusal(needs_quorum=False)
         async with self.inner.lock(name, hold, may_fail=may_fail) as holder:
-            _leases[holder] = origin.callers[0], self.blocks[-1]
+            _held_locks[holder] = origin.callers[0], self.blocks[-1]
             try:
                 yield holder
             finally:
-                _leases.pop(holder, None)
+                _held_locks.pop(holder, None)
 
     def transaction(self, lease: Lease | None, timeout_s: float) -> TransactionObserver:
         """Disturb an `atomically` or a `snapshot`."""
         return _Transaction(self, self.inner.transaction(lease, timeout_s), lease, timeout_s)
+
+
+def _lock_held_by(origin: Origin, faults: CallFaults) -> Holder | None:
+    """Return a lock that the caller holds, and that it has taken under these faults."""
+    for holder, (caller, taken_under) in _held_locks.copy().items():
+        if taken_under is faults and caller in origin.callers and holder.is_in_use:
+            return holder
+    return None
+
+
+def _keys_sent(store: Store, method: str, keys: object, options: Arguments) -> int:
+    """Return how many keys of a batch reach the cluster."""
+    count = len(keys) if isinstance(keys, Sized) and not isinstance(keys, str) else 1
+    if method == "get_many" and isinstance(keys, Collection) and not isinstance(keys, str):
+        count -= sum(_is_cached(store, key, options) for key in keys)
+    return count
 
 
 def _is_cached(store: Store, key: object, options: Arguments) -> bool:

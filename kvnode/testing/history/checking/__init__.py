@@ -1,4 +1,4 @@
-"""The second stage of a history, which turns a recording into `findings`, in the text of `wording`. `check` runs it.
+"""The second stage of a history: `check` turns a recording into `findings`, which `wording` describes.
 
 1. `origins` prepares each key for `kvnode.testing.checker`, which finds broken promises. `segments` divides a busy key.
    `locks` checks the holders of locks, and `transactions` the order across keys.

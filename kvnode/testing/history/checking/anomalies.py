@@ -84,24 +84,28 @@ class Anomalies:
 
     def __init__(self, calls: Sequence[Call], setup: Setup) -> None:
         self._calls = calls
-        self._writes = [call for call in calls if call.method and call.operation.may_change and call.operation.is_ok]
+        self._writes = [
+            call for call in calls if call.is_recorded and call.operation.may_change and call.operation.is_ok
+        ]
         self._by_etag = {call.operation.saw_etag: call for call in calls if call.operation.saw_etag}
         self._by_version = {call.wrote: call for call in self._writes if has_exact_version(call)}
-        self._last_write = _greatest(((_ended(call), call) for call in self._writes), _began)
-        self._newest = _greatest(((_ended(call), call) for call in calls if _version(call)), _version)
+        self._last_write = _greatest(((_ended(call), call) for call in self._writes), rank=_began)
+        """Of the writes that have ended before a time, the one that began last."""
+        self._newest = _greatest(((_ended(call), call) for call in calls if _version(call)), rank=_version)
+        """Of the calls that have ended before a time, the one with the greatest version."""
         sources: dict[Value, list[tuple[float, Call]]] = defaultdict(list)
         for value, since_ns, call in _sources(calls, setup):
             sources[value].append((since_ns, call))
-        self._sources = {value: _greatest(timed, _ended) for value, timed in sources.items()}
+        self._sources = {value: _greatest(timed, rank=_ended) for value, timed in sources.items()}
 
     def find(self) -> list[Anomaly]:
         """Return each stale read, and each lost write once."""
-        missing = {call: found for call in self._calls if (found := self._missed_by(call))}
+        misses = {call: found for call in self._calls if (found := self._missed_by(call))}
         # Of several explanations for one lost write, the last one stays.
-        lost = {each.missed: each for each in self._overwritten(missing)}
-        lost |= {each.missed: each for each in missing.values() if each.kind is not Kind.STALE}
+        lost = {each.missed: each for each in self._overwritten(misses)}
+        lost |= {each.missed: each for each in misses.values() if each.kind is not Kind.STALE}
         lost |= {each.missed: each for each in self._outranked()}
-        return [*(each for each in missing.values() if each.kind is Kind.STALE), *lost.values()]
+        return [*(each for each in misses.values() if each.kind is Kind.STALE), *lost.values()]
 
     def _found(self, call: Call) -> tuple[list[Value], bytes]:
         """Return the states that a call may have found, and the version if it is known."""
@@ -174,23 +178,25 @@ class Anomalies:
             if not may_be_purged and plain(_value(winner)) != plain(_value(write)):
                 yield Anomaly(Kind.OUTRANKED, write, winner)
 
-    def _overwritten(self, missing: dict[Call, Anomaly]) -> Iterator[Anomaly]:
+    def _overwritten(self, misses: dict[Call, Anomaly]) -> Iterator[Anomaly]:
         """Yield the writes that came between a caller's read and its unconditional change."""
         ordered = sorted(self._writes, key=lambda call: (call.wrote, has_exact_version(call)))
         replaced = {later: earlier for earlier, later in pairwise(ordered) if earlier.wrote}
         reads = reads_by_change(self._calls)
-        constants = {_caller_and_value(call) for call in self._writes if _is_plain_put(call) and call not in reads}
+        written_without_read = {
+            _caller_and_value(call) for call in self._writes if _is_plain_put(call) and call not in reads
+        }
         for change, read in reads.items():
             lost = replaced.get(change)
             if lost is None or _is_observer(read, lost, change):
                 continue
             if _value(lost) is ABSENT and _value(change) is ABSENT:
                 continue
-            may_follow = _ended(lost) > _began(read) or read in missing
+            may_follow = _ended(lost) > _began(read) or read in misses
             if may_follow and _began(lost) < _ended(change) and self._is_unseen(lost, read):
                 # A test often polls through a second client, and then resets the key. Two puts are still a race,
                 # unless the caller also writes this value without having read the key.
-                is_race = _is_plain_put(lost) and _caller_and_value(change) not in constants
+                is_race = _is_plain_put(lost) and _caller_and_value(change) not in written_without_read
                 may_be_reset = client_of(read) != client_of(change) and not is_race
                 yield Anomaly(Kind.OVERWRITTEN, lost, change, read, may_be_reset)
 
@@ -230,7 +236,7 @@ def _sources(calls: Sequence[Call], setup: Setup) -> Iterator[tuple[Value, float
     touched_ns = min((at_ns for call, at_ns in expiries.items() if call.operation.f == "touch"), default=NEVER_NS)
     for call in effective:
         operation = call.operation
-        is_initially_absent = not call.method and operation.f == "delete"
+        is_initially_absent = not call.is_recorded and operation.f == "delete"
         if not operation.may_change or is_initially_absent:
             continue
         value = _SUM if operation.f == "incr" and not operation.is_ok else value_after(operation)

@@ -1,13 +1,17 @@
-"""Runs the stages of a check on a recording."""
+"""Checks a recording for `History.check`: first for broken promises, then for anomalies and the cost of each fault.
+
+A *violation* is a promise that kvnode has broken. An *anomaly* is a stale read, a lost update or an unfenced write that
+the chosen consistency level allows.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from time import perf_counter
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvnode.faults.fault_log import FaultLog
 from kvnode.testing.checker import report as checker
@@ -60,15 +64,7 @@ def check(recording: Recording, faults: FaultLog, exempt: Collection[str], *, is
     Unless the recording `is_of_all_clients`, the test has chosen some, and the others may well write other keys.
     """
     keys = recording.keys()
-    calls: dict[str, Sequence[Call]] = {}
-    setups: dict[str, Setup] = {}
-    excluded: dict[Reason, list[Key]] = defaultdict(list)
-    for key in keys.values():
-        try:
-            setups[key.name] = _setup(key, faults)
-            calls[key.name] = origins.prepared(key, recording.zero_ns)
-        except origins.UncheckableError as error:
-            excluded[error.reason].append(key)
+    calls, setups, excluded = _prepare(keys.values(), faults, recording.zero_ns)
 
     fault_list = list(faults.faults)
     wording = Wording(fault_list, recording.zero_ns)
@@ -78,21 +74,15 @@ def check(recording: Recording, faults: FaultLog, exempt: Collection[str], *, is
     promises.check_transactions(leases)
 
     unchecked = list(_unchecked(recording, excluded))
-    violations = promises.violations
     # No setting would have prevented the anomalies of a violated key.
-    skipped = {finding.key for finding in violations} | {shown(name) for name in keys if _is_exempt(name, exempt)}
-    is_known = recording.has_unrecorded_client or origins.FOREIGN in excluded
-    if recording.has_unrecorded_write and not is_known and (is_of_all_clients or violations):
+    skipped = {finding.key for finding in promises.violations}
+    skipped |= {shown(name) for name in keys if _is_exempt(name, exempt)}
+    is_writer_reported = recording.has_unrecorded_client or origins.FOREIGN in excluded
+    if recording.has_unrecorded_write and not is_writer_reported and (is_of_all_clients or promises.violations):
         unchecked.append(_UNRECORDED_WRITE)
-    if violations and (recording.has_unrecorded_write or is_known):
+    if promises.violations and (recording.has_unrecorded_write or is_writer_reported):
         # A delete or an increment leaves no trace of its writer, so that client can explain any of them.
-        names = listed(list(dict.fromkeys(finding.key for finding in violations)))
-        text = f"The calls on {names} contradict a guarantee, unless the client that is not recorded has changed them."
-        unchecked.append(Reason("unrecorded", text))
-        violations = []
-        for result in promises.checkers:
-            result.unknown += [finding.key for finding in result.findings]
-            result.findings = []
+        unchecked.append(promises.withdraw_violations())
 
     anomalies = [each for name in calls if name not in skipped for each in Anomalies(calls[name], setups[name]).find()]
     anomalies.sort(key=lambda each: each.by.operation.call_ns)
@@ -107,7 +97,7 @@ def check(recording: Recording, faults: FaultLog, exempt: Collection[str], *, is
         wording,
         calls,
         promises.checkers,
-        violations,
+        promises.violations,
         stale_reads=[finding for kind, finding in worded if kind is Kind.STALE],
         lost_updates=[finding for kind, finding in worded if kind is not Kind.STALE],
         unfenced_writes=[wording.unfenced_write(locks.held(hold), write) for hold, write in unfenced],
@@ -117,6 +107,26 @@ def check(recording: Recording, faults: FaultLog, exempt: Collection[str], *, is
         faults=fault_costs,
         outages=outage_costs,
     )
+
+
+class _Prepared(NamedTuple):
+    """The keys of a recording, as the checker needs them."""
+
+    calls: dict[str, Sequence[Call]]
+    setups: dict[str, Setup]
+    excluded: dict[Reason, list[Key]]
+    """The keys that cannot be checked, by the reason."""
+
+
+def _prepare(keys: Iterable[Key], faults: FaultLog, zero_ns: int) -> _Prepared:
+    prepared = _Prepared(calls={}, setups={}, excluded=defaultdict(list))
+    for key in keys:
+        try:
+            prepared.setups[key.name] = _setup(key, faults)
+            prepared.calls[key.name] = origins.prepared(key, zero_ns)
+        except origins.UncheckableError as error:
+            prepared.excluded[error.reason].append(key)
+    return prepared
 
 
 class _Promises:
@@ -159,7 +169,8 @@ class _Promises:
         correct = {}
         for name, each in by_name.items():
             if found := locks.violation(each, may_overlap=has_wrong_clocks or locks.is_disturbed(keys[name])):
-                self._add(results[found[0]], found[1])
+                promise, evidence = found
+                self._add(results[promise], evidence)
             else:
                 correct[name] = [(hold, locks.acquisition(hold)) for hold in each]
         return correct
@@ -173,6 +184,16 @@ class _Promises:
         if cycle := transactions.find_cycle(calls, self._setups, leases):
             self._add(result, cycle)
         result.elapsed_s = perf_counter() - started_s
+
+    def withdraw_violations(self) -> Reason:
+        """Count the violated keys as unknown, because a client is not recorded. Return the reason for the report."""
+        names = listed(list(dict.fromkeys(finding.key for finding in self.violations)))
+        self.violations = []
+        for result in self.checkers:
+            result.unknown += [finding.key for finding in result.findings]
+            result.findings = []
+        text = f"The calls on {names} contradict a guarantee, unless the client that is not recorded has changed them."
+        return Reason("unrecorded", text)
 
     def _add(self, result: checker.CheckerResult, calls: Sequence[Call]) -> None:
         finding = self._wording.violation(result.promise, calls)

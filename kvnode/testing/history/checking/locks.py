@@ -1,4 +1,4 @@
-"""Checks the holders of one lock (R81)."""
+"""Checks that the holders of one lock do not overlap, and that their fencing tokens rise (R81)."""
 
 from __future__ import annotations
 
@@ -55,18 +55,18 @@ def violation(holds: Sequence[Hold], *, may_overlap: bool) -> tuple[str, list[Ca
 
     With `may_overlap`, a wrong clock or the program may have ended a lease early. Tokens must rise even then.
     """
-    longest: Hold | None = None
-    greatest: Hold | None = None
+    ends_last: Hold | None = None
+    highest: Hold | None = None
     for hold in holds:
         # A grant can be so late that its lease is already over, and another holder has come in between.
         is_exclusive = not may_overlap and hold.until_ns > hold.granted_ns
-        if longest and is_exclusive and hold.granted_ns < longest.until_ns:
-            return LEASES, [held(longest), held(hold)]
-        if greatest and hold.token <= greatest.token:
-            if is_exclusive or hold.token == greatest.token or greatest.granted_ns < hold.asked_ns:
-                return TOKENS, [held(greatest), held(hold)]
+        if ends_last and is_exclusive and hold.granted_ns < ends_last.until_ns:
+            return LEASES, [held(ends_last), held(hold)]
+        if highest and hold.token <= highest.token:
+            if is_exclusive or hold.token == highest.token or highest.granted_ns < hold.asked_ns:
+                return TOKENS, [held(highest), held(hold)]
         else:
-            greatest = hold
-        if longest is None or hold.until_ns > longest.until_ns:
-            longest = hold
+            highest = hold
+        if ends_last is None or hold.until_ns > ends_last.until_ns:
+            ends_last = hold
     return None

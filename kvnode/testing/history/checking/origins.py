@@ -51,9 +51,10 @@ def prepared(key: Key, zero_ns: int) -> list[Call]:
     # An update whose function has not run has nothing to write.
     calls = [call for call in key.calls if call.operation.f != "update" or call.operation.value is not ABSENT]
     calls.sort(key=lambda call: call.operation.call_ns)
-    _require_rest(key, calls)
-    _forget_foreign_etags(calls)
+    _check_unchanged_before_first_write(key, calls)
+    _weaken_unknown_etags(calls)
     writers = {(value_after(call.operation), call.wrote): call for call in calls if has_exact_version(call)}
+    # For each value from before the recording: whether every recorded write replaces it.
     earlier = dict.fromkeys(_implied_values(calls), True) | _seen_values(calls, writers)
     _number_repeats(calls, writers)
     return [*_earlier_writes(key, earlier, zero_ns), *calls] if earlier else calls
@@ -80,7 +81,7 @@ def _earlier_writes(key: Key, earlier: dict[Value, bool], zero_ns: int) -> list[
         # What a call has seen may be a stale copy of a deleted key.
         for number, (value, is_replaced) in enumerate({**earlier, ABSENT: True}.items(), 2)
     ]
-    return [Call(write, "") for write in writes]
+    return [Call(write, method="") for write in writes]
 
 
 def first_calls(calls: Sequence[Call], count: int) -> Sequence[Call]:
@@ -91,7 +92,7 @@ def first_calls(calls: Sequence[Call], count: int) -> Sequence[Call]:
     for call in first:
         if returned_ns(call.operation) > calls[count].operation.call_ns:  # it may have seen a write that is left out
             call.operation = replace(call.operation.as_unknown(), result=True, saw=None, saw_etag=None)
-    _forget_foreign_etags(first)
+    _weaken_unknown_etags(first)
     return first
 
 
@@ -105,7 +106,7 @@ def shows_state(operation: Operation) -> bool:
     return operation.is_ok and (operation.f in ("read", "pop", "update") or not operation.result)
 
 
-def _require_rest(key: Key, calls: Sequence[Call]) -> None:
+def _check_unchanged_before_first_write(key: Key, calls: Sequence[Call]) -> None:
     """Raise UncheckableError if strong reads saw a key change before its first recorded write, which may be a loss."""
     operations = [call.operation for call in calls]
     began_ns = min((each.call_ns for each in operations if not each.is_read), default=NEVER_NS)
@@ -116,7 +117,7 @@ def _require_rest(key: Key, calls: Sequence[Call]) -> None:
         raise UncheckableError(FOREIGN)
 
 
-def _forget_foreign_etags(calls: Sequence[Call]) -> None:
+def _weaken_unknown_etags(calls: Sequence[Call]) -> None:
     """Reduce a condition to "the key exists" if its ETag is from a scan, a watch or the time before the recording."""
     known = {call.operation.saw_etag for call in calls}
     for call in calls:
@@ -183,10 +184,11 @@ def _number_repeats(calls: Sequence[Call], writers: dict[tuple[Value, bytes], Ca
     counts = Counter(call.operation.value for call in calls if call.operation.may_change)
     counts.update({call.operation.saw for call in readers if (call.operation.saw, call.found) not in writers})
     unversioned = {call.operation.saw for call in readers if not call.found}
+    has_increments = "incr" in functions  # an integer must then stay a number
     names = {
         (value, version): f"{value} #{call.operation.index}"
         for (value, version), call in writers.items()
-        if counts[value] > 1 and value not in unversioned and not ("incr" in functions and isinstance(value, int))
+        if counts[value] > 1 and value not in unversioned and not (has_increments and isinstance(value, int))
     }
     for call in calls:
         if name := names.get((call.operation.saw, call.found)):

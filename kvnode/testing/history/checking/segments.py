@@ -64,7 +64,10 @@ def _cuts(calls: Sequence[Call], size_max: int) -> Iterator[tuple[Operation, lis
         earlier: list[Call] = []
         later: list[Call] = []
         for call in near:
-            (earlier if _is_up_to(call, last) else later).append(call)
+            if _is_up_to(call, last):
+                earlier.append(call)
+            else:
+                later.append(call)
         first_end_ns = min((returned_ns(call.operation) for call in later), default=NEVER_NS)
         if earlier[-1].operation.call_ns <= first_end_ns:
             yield last.operation, earlier, [*later, *far]

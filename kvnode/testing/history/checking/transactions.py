@@ -39,12 +39,14 @@ Calls = Mapping[str, Sequence[Call]]
 
 
 def _transaction(call: Call) -> int:
+    """Return the number of a call's transaction or snapshot, or 0 if it has none."""
     return call.entry.transaction if call.entry else 0
 
 
 def _is_certain(call: Call) -> bool:
+    """Return whether a call is strong, and is known to have taken effect."""
     operation = call.operation
-    return bool(call.method) and operation.is_ok and operation.result and operation.is_strong
+    return call.is_recorded and operation.is_ok and operation.result and operation.is_strong
 
 
 def _is_versioned_write(call: Call) -> bool:
@@ -205,7 +207,7 @@ def _removals(calls: Sequence[Call], setup: Setup) -> Iterator[_Removal]:
     yield _Removal(-NEVER_NS, -NEVER_NS)  # the key may be absent from the start
     for call in calls:
         operation = call.operation
-        if call.method and operation.may_change and operation.f in ("delete", "pop"):
+        if call.is_recorded and operation.may_change and operation.f in ("delete", "pop"):
             latest_ns = returned_ns(operation) if _is_certain(call) else NEVER_NS
             yield _Removal(operation.call_ns, latest_ns, call)
         elif operation.ttl_ms > 0 and operation.status != "fail":

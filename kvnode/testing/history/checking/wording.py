@@ -80,7 +80,7 @@ class Wording:
         doubt = _doubt(anomaly)
         story = f"Possible lost update: {story}. {doubt}" if doubt else f"{story[0].upper()}{story[1:]}."
         text = f"{story} {faults} To prevent it, {_remedy(anomaly, setup)}."
-        calls = [call for call in (missed, by, basis) if call and call.method]
+        calls = [call for call in (missed, by, basis) if call and call.is_recorded]
         return Finding(by.operation.key, text, calls, cause=(kind.name, *lines), is_possible=bool(doubt))
 
     def unfenced_write(self, lease: Call, write: Call) -> Finding:
@@ -97,7 +97,7 @@ class Wording:
         """Return a clause such as "client 1's put of 4 (w=1, shop.py:12) was acknowledged at 0.120 s"."""
         operation = call.operation
         client = call.operation.client or "a client"
-        if not call.method:
+        if not call.is_recorded:
             return f"the key held {readable(operation.value)} before the recording"
         began = self.time(operation.call_ns)
         ended = self.time(operation.return_ns or operation.call_ns)
@@ -171,9 +171,9 @@ def outcome(call: Call) -> str:
         return "found the key" if operation.saw else "found nothing"
     if operation.f == "update":
         return f"replaced {readable(operation.saw)}"
-    return (
-        f"returned {readable(operation.saw)}" if shows_state(operation) or operation.f == "incr" else "was acknowledged"
-    )
+    if shows_state(operation) or operation.f == "incr":
+        return f"returned {readable(operation.saw)}"
+    return "was acknowledged"
 
 
 def _doubt(anomaly: Anomaly) -> str:

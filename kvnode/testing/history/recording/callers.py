@@ -1,7 +1,7 @@
-"""Finds the thread or task that makes a call, and the program's line.
+"""Finds the `Origin` of a call, which is its thread or task and the program's line, by walking the stack.
 
-`asyncio.gather` and its relatives run a call in a task of its own, whose stack does not reach the program. That task's
-callbacks lead to the task that waits for it, so a read and a write can be paired across them.
+`asyncio.gather` and its relatives run a call in a task of its own, whose stack does not reach the program. The walk
+then continues in the tasks that wait for it, which `waiters` finds.
 """
 
 from __future__ import annotations
@@ -12,35 +12,39 @@ import sys
 import sysconfig
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
-from functools import lru_cache, partial
+from functools import lru_cache
 from inspect import CO_COROUTINE
-from itertools import count, dropwhile, takewhile
+from itertools import dropwhile, takewhile
 from types import FrameType
-from typing import Any, Final
-from weakref import WeakKeyDictionary, ref
+from typing import Any, Final, NamedTuple
+from weakref import ref
 
 import kvclient
 import kvnode
 from kvclient.tasks import carried
 from kvnode.testing.history.recording.records import Origin
+from kvnode.testing.history.recording.waiters import chains, find_chain
 from kvnode.util import current_request
 
-WAITERS_MAX: Final = 16
-_WAITERS: Final = (asyncio.Future, asyncio.TaskGroup)
 _OBSERVERS: Final = tuple(os.path.join(kvnode.__path__[0], "testing", name, "") for name in ("history", "injection"))
-_OURS: Final = (os.path.dirname(kvclient.__file__) + os.sep, *_OBSERVERS, "<frozen ")
-_COMMANDS: Final = tuple(os.path.join(kvnode.__path__[0], "tools", name, "") for name in ("admin", "bulk", "cli"))
-_STANDARD: Final = os.path.dirname(threading.__file__) + os.sep
+_OWN_CODE: Final = (os.path.dirname(kvclient.__file__) + os.sep, *_OBSERVERS, "<frozen ")
+_COMMAND_LINE: Final = tuple(os.path.join(kvnode.__path__[0], "tools", name, "") for name in ("admin", "bulk", "cli"))
+_STANDARD_LIBRARY: Final = os.path.dirname(threading.__file__) + os.sep
 _SCRIPTS: Final = sysconfig.get_path("scripts") + os.sep
 
 inherited: Final[ContextVar[Origin | None]] = carried(ContextVar("origin of the recorded call", default=None))
 """The origin of the calls that the client makes on the program's behalf, in its own threads and tasks."""
 carried(current_request.served)  # the writes of a lock's key belong to the gateway's request
-_numbers: Final[WeakKeyDictionary[object, int]] = WeakKeyDictionary()
-_chains: Final[WeakKeyDictionary[object, tuple[tuple[int, ...], list[ref[Any]]]]] = WeakKeyDictionary()
-_counter: Final = count(1)
+
+
+class _Source(NamedTuple):
+    """Where a frame's code comes from."""
+
+    file: str
+    """Empty for the client and the standard library, whose lines no report names."""
+    is_installed: bool
+    """Whether pip has installed the file, so that it belongs to a library and not to the program."""
 
 
 def origin() -> Origin:
@@ -50,7 +54,7 @@ def origin() -> Origin:
         return given
     task = _current_task()
     caller = threading.current_thread() if task is None else task
-    callers, waiters = _chains.get(caller) or _chain(caller)
+    callers, waiters = chains.get(caller) or find_chain(caller)
     if request := current_request.served.get():
         return Origin(callers, request.name, is_anonymous=True)
     frame = sys._getframe(1)
@@ -60,8 +64,8 @@ def origin() -> Origin:
         file, is_installed = _source(outer.f_code.co_filename)
         if file and not is_installed:
             return Origin(callers, f"{file}:{outer.f_lineno}")
-    site = _site(_running(frame, None)) if task is None else _site_in_task(frame, task, waiters)
-    if site.startswith(_COMMANDS):
+    site = _site(_running_frames(frame, None)) if task is None else _site_in_task(frame, task, waiters)
+    if site.startswith(_COMMAND_LINE):
         return Origin(callers, _command(), is_anonymous=True)
     return given if given is not None and not site else Origin(callers, site)
 
@@ -80,11 +84,11 @@ def full_origin() -> Origin:
         return found
     # Beyond a suite there is only the script that has started the tests, such as Django's manage.py.
     stack = takewhile(lambda frame: frame.f_globals.get("__name__") != "unittest.suite", _stack(sys._getframe(1)))
-    frames = [frame for frame in stack if _source(frame.f_code.co_filename)[0]]
-    outwards = list(dropwhile(lambda frame: _site([frame]) != found.site, frames))
+    frames = [frame for frame in stack if _source(frame.f_code.co_filename).file]
+    from_site = list(dropwhile(lambda frame: _site([frame]) != found.site, frames))
     # A test runner or a framework is no caller that the user would recognize.
-    own = (frame for frame in _beyond_function(outwards) if not _source(frame.f_code.co_filename)[1])
-    in_library = frames[: len(frames) - len(outwards)]
+    own = (frame for frame in _beyond_function(from_site) if not _source(frame.f_code.co_filename).is_installed)
+    in_library = frames[: len(frames) - len(from_site)]
     return found._replace(called_from=_site(own), library_line=_site(in_library))
 
 
@@ -92,15 +96,15 @@ def _stack(frame: FrameType) -> Iterator[FrameType]:
     """Yield the frames of this thread or task from `frame` outwards, and then those of the tasks that wait for it."""
     task = _current_task()
     if task is None:
-        yield from _running(frame, None)
+        yield from _running_frames(frame, None)
         return
     yield from _running_in_task(frame, task)
-    for reference in _chains[task][1]:
+    for reference in chains[task].waiters:
         waiter = reference()
         if isinstance(waiter, asyncio.TaskGroup):  # its parent runs on, so that line would depend on the timing
             return
         if isinstance(waiter, asyncio.Task):
-            yield from _suspended(waiter)
+            yield from _suspended_frames(waiter)
 
 
 def _beyond_function(frames: list[FrameType]) -> list[FrameType]:
@@ -120,7 +124,7 @@ def _current_task() -> asyncio.Task[Any] | None:
 
 def _running_in_task(frame: FrameType, task: asyncio.Task[Any]) -> Iterator[FrameType]:
     last = getattr(task.get_coro(), "cr_frame", None)
-    frames = _running(frame, last)
+    frames = _running_frames(frame, last)
     if last is None:  # a compiled coroutine has no frame that would mark the event loop's
         return (frame for frame in frames if frame.f_code.co_flags & CO_COROUTINE)
     return frames
@@ -130,7 +134,7 @@ def _site_in_task(frame: FrameType, task: asyncio.Task[Any], waiters: list[ref[A
     site = _site(_running_in_task(frame, task))
     for reference in waiters:
         if not site and isinstance(waiter := reference(), asyncio.Task):
-            site = _site(_suspended(waiter))
+            site = _site(_suspended_frames(waiter))
     return site
 
 
@@ -141,52 +145,14 @@ def context_with_origin(find: Callable[[], Origin] = full_origin) -> Context:
     return context
 
 
-def _number(caller: object) -> int:
-    return _numbers.get(caller) or _numbers.setdefault(caller, next(_counter))
-
-
-def _chain(caller: object) -> tuple[tuple[int, ...], list[ref[Any]]]:
-    """Return `Origin.callers` for a thread or task, and the groups and tasks that wait for it at its first call."""
-    numbers = [_number(caller)]
-    waiters: list[ref[Any]] = []
-    waiter = _waiter(caller) if isinstance(caller, asyncio.Task) else None
-    while waiter is not None and len(waiters) < WAITERS_MAX:
-        number = _number(waiter)
-        numbers.append(number if isinstance(waiter, asyncio.Task) else -number)
-        waiters.append(ref(waiter))
-        waiter = _waiter(waiter)
-    chain = _chains[caller] = tuple(numbers), waiters
-    return chain
-
-
-def _waiter(awaited: object) -> object:
-    """Return the task, task group or future that waits for `awaited`, or None. asyncio has no public way to ask."""
-    if isinstance(awaited, asyncio.TaskGroup):
-        return getattr(awaited, "_parent_task", None)
-    for callback, _ in getattr(awaited, "_callbacks", None) or ():
-        found = [each for each in _referents(callback) if isinstance(each, _WAITERS) and each is not awaited]
-        if found:  # a callback may know the waiting task too, but only its future shows which tasks run side by side
-            return min(found, key=lambda each: isinstance(each, asyncio.Task))
-    return None
-
-
-def _referents(callback: object) -> Iterator[object]:
-    yield getattr(callback, "__self__", None)
-    if isinstance(callback, partial):
-        yield from callback.args
-    for cell in getattr(callback, "__closure__", None) or ():
-        with suppress(ValueError):  # the variable has no value yet
-            yield cell.cell_contents
-
-
-def _running(frame: FrameType | None, last: FrameType | None) -> Iterator[FrameType]:
+def _running_frames(frame: FrameType | None, last: FrameType | None) -> Iterator[FrameType]:
     """Yield the frames from `frame` outwards. Those beyond a task's `last` one only run the event loop."""
     while frame is not None:
         yield frame
         frame = None if frame is last else frame.f_back
 
 
-def _suspended(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+def _suspended_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     frames: list[FrameType] = []
     awaited: Any = task.get_coro()
     while (frame := getattr(awaited, "cr_frame", None)) is not None:
@@ -213,14 +179,13 @@ def package_frames(stack: list[FrameType]) -> list[FrameType]:
     if task := _current_task():  # a compiled loop, such as uvloop's, has no frame
         owners.append(task.get_loop())
     loops = {each for each in owners if isinstance(each, asyncio.AbstractEventLoop)}
-    suspended = [frame for loop in loops for task in asyncio.all_tasks(loop) for frame in _suspended(task)]
-    return [frame for frame in stack + suspended if _source(frame.f_code.co_filename)[1]]
+    suspended = [frame for loop in loops for task in asyncio.all_tasks(loop) for frame in _suspended_frames(task)]
+    return [frame for frame in stack + suspended if _source(frame.f_code.co_filename).is_installed]
 
 
 @lru_cache(maxsize=4096)
-def _source(path: str) -> tuple[str, bool]:
-    """Return a file's name, or nothing for the client and the standard library, and whether pip has installed it."""
-    is_installed = f"-packages{os.sep}" in path or path.startswith((_SCRIPTS, *_COMMANDS))
-    if path.startswith(_OURS) or (path.startswith(_STANDARD) and not is_installed):
-        return "", False
-    return path.encode(errors="replace").decode(), is_installed
+def _source(path: str) -> _Source:
+    is_installed = f"-packages{os.sep}" in path or path.startswith((_SCRIPTS, *_COMMAND_LINE))
+    if path.startswith(_OWN_CODE) or (path.startswith(_STANDARD_LIBRARY) and not is_installed):
+        return _Source("", is_installed=False)
+    return _Source(path.encode(errors="replace").decode(), is_installed)

@@ -1,32 +1,24 @@
-"""Translates each call of a store into the checker's operations, as the observer of `kvclient.recording`.
+"""Translates the arguments and the result of each call of a store into the checker's operations.
 
-The public methods of a store are wrapped, and the blocking and lazy clients call the same methods. Batches keep their
-fast path, so that the history also checks it. Where a call runs the program's function, the client reports the step
-that writes, because only there are the values known. docs/development/formats.md describes the operations.
+`observer` intercepts the calls, and looks up their functions in the tables `ONE_KEY` and `OTHERS` at the end of this
+module. docs/development/formats.md describes the operations.
 """
 
 from __future__ import annotations
 
 from asyncio import CancelledError
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
-from functools import partial, wraps
-from inspect import iscoroutinefunction, signature
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from inspect import signature
 from math import ceil
 from typing import Any, Final
 
-from kvclient import EtagMismatch, Item, KvError, Lease, Store, tasks
-from kvclient.internal import item_content, item_from_body
+from kvclient import EtagMismatch, Item, KvError, Lease, Store
+from kvclient.internal import item_content
 from kvclient.operation_ids import parse_operation_id
-from kvclient.ops.locks.holder import Holder
-from kvclient.ops.requests.batch import pipeline
-from kvclient.ops.requests.mutation import Mutation
-from kvclient.ops.transactions.buffered import BufferedWrite
-from kvclient.ops.transactions.run_state import Found
 from kvclient.ops.transactions.transact import KeySteps
-from kvclient.ops.updates.update import Update
 from kvclient.options import parse_max_age_s
-from kvclient.recording import Step
 from kvclient.wire.client_messages import (
     ADD,
     CHECK_ABSENT,
@@ -53,219 +45,11 @@ _PUTS: Final[dict[int, Function]] = {
     CHECK_ETAG: "cas",
     CHECK_ABSENT: "create",
 }
+_NOT_PUTS: Final[dict[int, Function]] = {KEEP: "exists", DELETE: "delete"}
+"""The operations for the other actions of a transaction's step."""
 _NAMED_UPDATE: Final = Reason("operation_ids", "the result of an update with operation_id= is not checked")
 _STEPS: Final = Reason("steps", "a transaction with Add or several steps on one key is not checked")
 _KEEP_ALIVE: Final = Reason("keep_alive", "the keys of keep_alive are not checked")
-
-
-class CallObserver:
-    """The `kvclient.recording.Observer` of one client. `recorder` changes if another history takes over the client."""
-
-    def __init__(self, recorder: Recorder) -> None:
-        self.recorder = recorder
-
-    copy_context = staticmethod(partial(callers.context_with_origin, callers.origin))  # only faults need the full one
-
-    def instrument(self, store: Store) -> None:
-        """Replace the public methods of `store`."""
-        batched = [each.__name__ for each in (Store.get, Store.put, Store.delete) if store._is_inherited(each)]
-        for method in ONE_KEY:
-            setattr(store, method, self._wrap_one_key(store, method))
-        for method in OTHERS:
-            setattr(store, method, self._wrap_other(store, method))
-        setattr(store, "_delete_absent", partial(self._delete_absent, store._delete_absent))  # noqa: B010
-        store._recorded = tuple(getattr(store, method) for method in batched)
-
-    def _wrap_one_key(self, store: Store, method: str) -> Callable[..., Any]:
-        """Wrap one of the frequent calls. `scripts/bench.py recording` measures this path."""
-        real = getattr(store, method)
-        begin, end = ONE_KEY[method]
-        operand_name = list(_PARAMETERS[method])[1]  # such as "value" or "amount"
-
-        @wraps(real)
-        async def call(*arguments: Any, **options: Any) -> Any:
-            key = arguments[0] if arguments else options.get("key")
-            operand = arguments[1] if len(arguments) > 1 else options.get(operand_name)
-            pending = _begun(begin, self.recorder, store, method, key, operand, options, callers.origin())
-            if pending is None:
-                return await real(*arguments, **options)
-            try:
-                result = await real(*arguments, **options)
-            except BaseException as error:
-                pending.raised(error)
-                raise
-            end(pending, result)
-            return result
-
-        return call
-
-    def _wrap_other(self, store: Store, method: str) -> Callable[..., Any]:
-        real = getattr(store, method)
-        translate = OTHERS[method]
-        parameters = _PARAMETERS[method]
-
-        def call(*arguments: Any, **options: Any) -> Any:
-            work = run = partial(real, *arguments, **options)
-            given = parameters | dict(zip(parameters, arguments, strict=False)) | options
-            with suppress(KvError):  # the call itself reports an invalid argument, and sends nothing
-                if not store._is_internal(given.get("key")):
-                    work = translate(self.recorder, store, method, given, run)
-            return work()
-
-        async def call_later(*arguments: Any, **options: Any) -> Any:
-            return await call(*arguments, **options)
-
-        return wraps(real)(call_later if iscoroutinefunction(real) else call)
-
-    async def batch(
-        self, store: Store, keys: Any, prepare: Callable[[str], Any], method: str, options: Arguments
-    ) -> dict[str, Any]:
-        """Record each key of a batch as a call that begins when it is sent, and ends with the batch."""
-        begin, end = ONE_KEY[method]
-        origin = callers.origin()  # later keys are sent from callbacks
-        begun: dict[str, Pending | None] = {}
-
-        def begin_and_prepare(key: str) -> Any:
-            if key not in begun:  # an overloaded call is prepared again
-                value = keys[key] if method == "put" else None
-                begun[key] = _begun(begin, self.recorder, store, method, key, value, options, origin)
-            return prepare(key)
-
-        results: dict[str, Any] = await pipeline(keys, begin_and_prepare)
-        for key, pending in begun.items():
-            if pending is None:
-                continue
-            if isinstance(results[key], KvError):
-                pending.raised(results[key])
-            else:
-                end(pending, None if method == "delete" else results[key])
-        return results
-
-    async def update(self, submit: Callable[[Any], Awaitable[Any]], call: Update) -> Any:
-        """Record an update without an operation id, with the value of the last run of its function."""
-        pending = self.recorder.begin("update", "update", call.name, ttl_ms=_ttl_ms(call.ttl_ms, call.keeps_ttl))
-        replaced: dict[str, Any] = {}
-
-        def on_applied(base: Item | None, earlier: bytes) -> None:
-            nonlocal replaced
-            replaced = {"saw": short_value(earlier)} if earlier else {"found": base}
-            pending.amend(value=short_value(call.made))
-
-        call.on_applied = on_applied
-        try:
-            item = await submit(call)
-        except (Exception, CancelledError) as error:
-            if error is call.raised:
-                pending.discard()
-            else:
-                pending.fail(error)
-            raise
-        pending.end(wrote=item, **replaced)
-        return item
-
-    @tasks.context_manager
-    async def lock(
-        self, name: bytes, hold: AbstractAsyncContextManager[Holder], *, may_fail: bool
-    ) -> AsyncIterator[Holder]:
-        """Record the time for which a lock is held. The writes of its key are recorded like any others."""
-        recorder = self.recorder
-        origin = callers.origin()
-        asked_ns = recorder.log.now_ns()
-        async with AsyncExitStack() as stack:
-            outer = callers.inherited.get()
-            callers.inherited.set(origin._replace(is_lock=True))  # the task that renews the lease gets a copy
-            try:
-                holder = await stack.enter_async_context(hold)
-            finally:
-                callers.inherited.set(outer)
-            if (record := recorder.hold(name, holder, origin, asked_ns)) is not None:
-                stack.callback(recorder.leave, record)
-            yield holder
-
-    async def _delete_absent(
-        self, real: Callable[..., Awaitable[Item | None]], key: str, name: bytes, deadline_s: float
-    ) -> Item | None:
-        """Record the tombstone with which a `pop` discards a computation, because it can hide an eventual put."""
-        with self.recorder.begin("pop", "delete", name) as pending:
-            found = await real(key, name, deadline_s)
-        if found is None:
-            pending.end()
-        else:
-            pending.discard()
-        return found
-
-    def computation(self) -> Callable[[Mutation, Step[Item | None]], Awaitable[Item | None]]:
-        """Record the write of `get_or_compute`. It begins with the function, because a later delete voids it."""
-        recorder = self.recorder
-        call_ns = recorder.log.now_ns()
-
-        async def fill(create: Mutation, step: Step[Item | None]) -> Item | None:
-            fields: dict[str, Any] = {"value": short_value(create.content), "ttl_ms": create.ttl_ms}
-            with recorder.begin("get_or_compute", "compute", create.name, call_ns=call_ns, **fields) as pending:
-                item = await step()
-            if item is None:
-                pending.discard()
-            else:
-                pending.end(wrote=item)
-            return item
-
-        return fill
-
-    def transaction(self, lease: Lease | None, timeout_s: float) -> _Transaction:
-        """Record an `atomically` or a `snapshot`."""
-        return _Transaction(self.recorder, lease)
-
-
-class ObserverWrapper:
-    """An observer that sees each call first, and passes it on to the one that records it. The fault injector is one."""
-
-    inner: CallObserver
-
-
-class _Transaction:
-    """Records each read of `atomically` or `snapshot` as a strong get, and each commit as a `transact`.
-
-    The calls that share a commit are recorded as one transaction each, with the values that it has found and left.
-    """
-
-    def __init__(self, recorder: Recorder, lease: Lease | None) -> None:
-        self._recorder = recorder
-        self._lease = lease
-        self._began_ns = recorder.log.now_ns()
-
-    async def read(self, name: bytes, step: Step[bytes]) -> bytes:
-        with self._recorder.begin("tx.get", "read", name) as pending:
-            body = await step()
-        pending.end(found=item_from_body("", body))
-        return body
-
-    async def commit(self, bodies: Mapping[KeySteps, Found | None], step: Step[Any]) -> Any:
-        if all(part.last_write is None for part in bodies):  # such a commit only repeats its reads
-            written = await step()
-            is_unrecorded = any(
-                isinstance(found, BufferedWrite) for found in bodies.values()
-            )  # it was no read at a node
-            if written is not None and (len(bodies) > 1 or is_unrecorded):
-                self._snapshot(bodies)
-            return written
-        with _transaction(self._recorder, "atomically", list(bodies), self._lease) as begun:
-            written = await step()
-        for part, pending in begun.items():
-            if written is None:
-                pending.discard()
-            else:
-                if isinstance(found := bodies[part], BufferedWrite) and found.stored is not None:
-                    pending.amend(etag=found.stored.etag)  # only the commit has given the earlier call's write an ETag
-                _end_part(part, pending, written)
-        return written
-
-    def _snapshot(self, bodies: Mapping[KeySteps, Found | None]) -> None:
-        """Record that the keys had these values at one moment since the call began."""
-        number = self._recorder.new_transaction()
-        fields: dict[str, Any] = {"call_ns": self._began_ns, "transaction": number, "is_extra": True}
-        for part, found in bodies.items():
-            item = found.stored if isinstance(found, BufferedWrite) else item_from_body("", found or b"")
-            self._recorder.begin("snapshot", "read", part.name, **fields).end(found=item)
 
 
 Begin = Callable[[Recorder, Store, str, bytes, Any, Arguments, Origin], Pending | None]
@@ -275,13 +59,21 @@ It gets the method, the key's name, the second argument, the keyword arguments a
 """
 
 
-def _begun(
-    begin: Begin, recorder: Recorder, store: Store, method: str, key: Any, operand: Any, given: Arguments, by: Origin
+def begin_call(
+    begin: Begin,
+    recorder: Recorder,
+    store: Store,
+    method: str,
+    key: Any,
+    operand: Any,
+    given: Arguments,
+    origin: Origin,
 ) -> Pending | None:
+    """Call `begin`, unless the key is invalid, or is one that the client uses for itself."""
     try:
         if store._is_internal(key):
             return None
-        return begin(recorder, store, method, store._defaults.row_name(key), operand, given, by)
+        return begin(recorder, store, method, store._defaults.row_name(key), operand, given, origin)
     except KvError:  # the call itself reports an invalid argument, and sends nothing
         return None
 
@@ -291,19 +83,21 @@ def _session(recorder: Recorder, store: Store, given: Arguments) -> str:
     return recorder.session(store._seen) if is_session else ""
 
 
-def _ttl_ms(ttl_ms: int, is_kept: bool) -> int:
+def operation_ttl_ms(ttl_ms: int, is_kept: bool) -> int:
     """Return the TTL of an operation. A kept expiry with a default for new keys can be any."""
     if not is_kept:
         return ttl_ms
     return ANY_TTL_MS if ttl_ms else KEEP_TTL
 
 
-def _read(recorder: Recorder, store: Store, method: str, name: bytes, _: Any, given: Arguments, by: Origin) -> Pending:
+def _read(
+    recorder: Recorder, store: Store, method: str, name: bytes, _: Any, given: Arguments, origin: Origin
+) -> Pending:
     defaults = store._defaults
     plan = defaults.read_plan(method, given)
     max_age_s = defaults.max_age_s if given.get("max_age") is None else parse_max_age_s(given["max_age"])
     max_age_ms = ceil(max_age_s * 1000) if max_age_s and method == "get" and not given.get("explain") else 0
-    entry = recorder.entry(method, "read" if method == "get" else "exists", name, by)
+    entry = recorder.entry(method, "read" if method == "get" else "exists", name, origin)
     entry.session = _session(recorder, store, given)
     if not plan.strong:  # a cached answer may come from no replica
         entry.mode = "eventual"
@@ -315,19 +109,19 @@ def _read(recorder: Recorder, store: Store, method: str, name: bytes, _: Any, gi
 
 
 def _write(
-    recorder: Recorder, store: Store, method: str, name: bytes, value: Any, given: Arguments, by: Origin
+    recorder: Recorder, store: Store, method: str, name: bytes, value: Any, given: Arguments, origin: Origin
 ) -> Pending | None:
     defaults = store._defaults
     etag = given.get("etag")
     plan = defaults.write_plan(given) if given else defaults.plans.write
     if etag is not None and not isinstance(etag, str):
         return None
-    entry = recorder.entry(method, _PUTS[plan.check] if method == "put" else "delete", name, by)
+    entry = recorder.entry(method, _PUTS[plan.check] if method == "put" else "delete", name, origin)
     entry.etag = etag
     entry.session = _session(recorder, store, given)
     if method == "put" and defaults.settings.type == "value":
         entry.value = short_value(defaults.encode(value))
-        entry.ttl_ms = _ttl_ms(*defaults.put_ttl(given["ttl"])) if "ttl" in given else defaults.ttl_ms
+        entry.ttl_ms = operation_ttl_ms(*defaults.put_ttl(given["ttl"])) if "ttl" in given else defaults.ttl_ms
     if not plan.strong:
         entry.mode = "eventual"
         entry.copies = plan.w
@@ -339,15 +133,15 @@ def _write(
 
 
 def _increment(
-    recorder: Recorder, store: Store, method: str, name: bytes, amount: Any, given: Arguments, by: Origin
+    recorder: Recorder, store: Store, method: str, name: bytes, amount: Any, given: Arguments, origin: Origin
 ) -> Pending | None:
     if store.type != "value":  # of a CRDT, only the errors and the duration matter; `incr` calls `add`
-        return None if method == "incr" else recorder.begin(method, "write", name, origin=by, excluded=CRDTS)
+        return None if method == "incr" else recorder.begin(method, "write", name, origin=origin, excluded=CRDTS)
     if amount is None and method == "incr":
         amount = 1
     if method == "remove" or type(amount) is not int:
         return None
-    entry = recorder.entry(method, "incr", name, by)
+    entry = recorder.entry(method, "incr", name, origin)
     entry.value = amount
     entry.etag = None if given.get("create", True) else ANY_ETAG
     entry.ttl_ms, _ = store._defaults.put_ttl(given.get("ttl"))
@@ -362,14 +156,16 @@ def _end_increment(pending: Pending, item: Item) -> None:
 
 
 def _touch(
-    recorder: Recorder, store: Store, method: str, name: bytes, ttl: Any, given: Arguments, by: Origin
+    recorder: Recorder, store: Store, method: str, name: bytes, ttl: Any, given: Arguments, origin: Origin
 ) -> Pending:
     ttl_ms, _ = store._defaults.put_ttl(ttl)
-    return recorder.begin(method, "touch", name, given.get("operation_id"), by, ttl_ms=ttl_ms)
+    return recorder.begin(method, "touch", name, given.get("operation_id"), origin, ttl_ms=ttl_ms)
 
 
-def _pop(recorder: Recorder, store: Store, method: str, name: bytes, _: Any, given: Arguments, by: Origin) -> Pending:
-    return recorder.begin(method, "pop", name, origin=by)
+def _pop(
+    recorder: Recorder, store: Store, method: str, name: bytes, _: Any, given: Arguments, origin: Origin
+) -> Pending:
+    return recorder.begin(method, "pop", name, origin=origin)
 
 
 async def _update_crdt(pending: Pending, run: Run) -> Any:
@@ -383,7 +179,7 @@ def _update(recorder: Recorder, store: Store, method: str, given: Arguments, run
     """Record the updates that bypass the queue. A store with a model passes its own on to a plain store."""
     defaults = store._defaults
     name = defaults.row_name(given["key"])
-    ttl_ms = _ttl_ms(*defaults.put_ttl(given["ttl"]))
+    ttl_ms = operation_ttl_ms(*defaults.put_ttl(given["ttl"]))
     if store.type != "value":
         return partial(_update_crdt, recorder.begin(method, "write", name, excluded=CRDTS), run)
     if given["operation_id"] is None or defaults.to_json is not None:
@@ -411,25 +207,27 @@ def _transact(recorder: Recorder, store: Store, method: str, given: Arguments, r
     parts = [store._part(*each) for each in steps]
 
     async def work() -> Any:
-        with _transaction(recorder, method, parts, given.get("lease"), given.get("operation_id")) as begun:
+        with transaction_operations(recorder, method, parts, given.get("lease"), given.get("operation_id")) as begun:
             result = await run()
         items = result if isinstance(key, Mapping) else {key: result}
         for part, pending in begun.items():
-            _end_part(part, pending, items)
+            end_part(part, pending, items)
         return result
 
     return work
 
 
-def _end_part(part: KeySteps, pending: Pending, items: Mapping[Any, Item | None]) -> None:
+def end_part(part: KeySteps, pending: Pending, items: Mapping[Any, Item | None]) -> None:
+    """Record the result for one key of a committed transaction. A mere check counts as an `exists`."""
     if part.last_write is None:
-        pending.end(saw=int(part.steps[0][1] == CHECK_ETAG))
+        _, check, *_ = part.steps[0]
+        pending.end(saw=int(check == CHECK_ETAG))
     else:
         pending.end(wrote=items[part.label])
 
 
 @contextmanager
-def _transaction(
+def transaction_operations(
     recorder: Recorder, method: str, parts: Sequence[KeySteps], lease: object, operation_id: object = None
 ) -> Iterator[dict[KeySteps, Pending]]:
     """A context manager that begins one operation for each key of a transaction, and records the block's error."""
@@ -444,8 +242,8 @@ def _transaction(
             begun[part] = recorder.begin(method, "write", part.name, excluded=_STEPS, **shared)
             continue
         action, check, etag, content, ttl_ms = part.steps[0]
-        f = "exists" if action == KEEP else "delete" if action == DELETE else _PUTS[check]
-        ttl_ms = _ttl_ms(ttl_ms, action == PUT_KEEP_TTL)
+        f = _NOT_PUTS.get(action) or _PUTS[check]
+        ttl_ms = operation_ttl_ms(ttl_ms, action == PUT_KEEP_TTL)
         fields: dict[str, Any] = {
             "value": short_value(content),
             "etag": etag if check == CHECK_ETAG else None,
@@ -476,7 +274,7 @@ def _listing(recorder: Recorder, store: Store, method: str, given: Arguments, ru
     return run
 
 
-def _defaults(method: str) -> dict[str, Any]:
+def _parameters(method: str) -> dict[str, Any]:
     """Return the parameters of a method of `Store` in order, each with its default."""
     _, *parameters = signature(getattr(Store, method)).parameters.values()
     return {each.name: each.default for each in parameters}
@@ -498,4 +296,5 @@ OTHERS: Final[dict[str, Callable[..., Any]]] = {
     "transact": _transact,
 }
 """For each other wrapped method, a function that records its beginning, and returns a function that makes the call."""
-_PARAMETERS: Final = {method: _defaults(method) for method in (*ONE_KEY, *OTHERS)}
+PARAMETERS: Final = {method: _parameters(method) for method in (*ONE_KEY, *OTHERS)}
+"""For each wrapped method, its parameters in order, with their defaults."""

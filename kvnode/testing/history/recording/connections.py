@@ -10,13 +10,14 @@ from typing import Any, Final
 from kvclient import Store, sync
 from kvclient.lazy import LazyStore
 from kvnode.testing.history.recording import callers
-from kvnode.testing.history.recording.calls import CallObserver, ObserverWrapper
 from kvnode.testing.history.recording.journal import Journal
 from kvnode.testing.history.recording.log import Log, WorkerLog
+from kvnode.testing.history.recording.observer import CallObserver, ObserverWrapper
 from kvnode.testing.history.recording.recorder import SWITCHED, Recorder
 from kvnode.testing.history.recording.records import Reason
 
 copy_context = callers.context_with_origin
+"""`kvclient.recording` looks up this name and `join` in the module that a recording names."""
 
 _TAKEN_OVER: Final = Reason("stopped", "another History took over one of the clients")
 
@@ -26,16 +27,13 @@ logs: Final[dict[tuple[int, Path], Log]] = {}
 
 def attach(client: object, log: Log) -> None:
     """Record the calls of `client` in `log`. Raises TypeError, ValueError or NotConnected."""
-    if not isinstance(client, Store | sync.Store | LazyStore) and isinstance(
-        own := getattr(client, "_kv", None), sync.Kv
-    ):
-        client = own  # that of a framework's backend
+    client = _unwrapped(client)
     if isinstance(client, Store):
-        _attach_connected(client, _here(log))
+        _attach_connected(client, _in_this_process(log))
     elif isinstance(client, sync.Store):
         thread, store = client._here()
-        thread.call(lambda: _attach_connected(store, _here(log)))
-        _follow(client._shared._connecting, log)
+        thread.call(lambda: _attach_connected(store, _in_this_process(log)))
+        _record_later_connections(client._shared._connecting, log)
     elif isinstance(client, LazyStore):
         _attach_lazy(client, log)
     else:
@@ -43,6 +41,14 @@ def attach(client: object, log: Log) -> None:
             f"record() takes a client, not {type(client).__name__}: pass the result of `kvclient.sync.connect(...)`"
             " or `await kvclient.connect(...)`, or a framework's kvnode backend"
         )
+
+
+def _unwrapped(client: object) -> object:
+    """Return the client of a framework's backend, and anything else unchanged."""
+    if isinstance(client, Store | sync.Store | LazyStore):
+        return client
+    own = getattr(client, "_kv", None)
+    return own if isinstance(own, sync.Kv) else client
 
 
 def join(client: Store, directory: Path) -> None:
@@ -65,7 +71,7 @@ def _log_of(directory: Path) -> Log:
     return logs.get(place) or logs.setdefault(place, WorkerLog(Journal(directory)))
 
 
-def _here(log: Log) -> Log:
+def _in_this_process(log: Log) -> Log:
     """Return `log`, or its counterpart in a forked child."""
     if log.process == os.getpid() or log.journal is None:
         return log
@@ -95,12 +101,12 @@ def _attach_lazy(lazy: LazyStore, log: Log) -> None:
             continue
         if connection.client is None:
             raise ValueError("this lazy client is connecting: record it before its first call, or after `await kv`")
-        _attach_connected(connection.client, _here(log))
+        _attach_connected(connection.client, _in_this_process(log))
     open_client: Any = clients._open_client
-    _follow(open_client.__self__, log)
+    _record_later_connections(open_client.__self__, log)
 
 
-def _follow(connecting: Any, log: Log) -> None:
+def _record_later_connections(connecting: Any, log: Log) -> None:
     """Also record the connections that a client opens later, in other event loops and in forked children."""
     if log.process == os.getpid() and hasattr(os, "fork"):  # only a forked child needs the journal
         log.share()
@@ -108,7 +114,7 @@ def _follow(connecting: Any, log: Log) -> None:
 
 
 def _attach_later(log: Log, store: Store) -> None:
-    log = _here(log)
+    log = _in_this_process(log)
     try:
         _attach_connected(store, log)
     except ValueError:  # a module's client outlives the test that recorded it, and must go on working

@@ -27,20 +27,20 @@ class GatewayCallers:
         self._on_found = on_found
         self._found: set[int] = set()
         self._last_port = 0
-        self._next_s = 0.0
+        self._next_search_s = 0.0
 
     def note(self, peer: Peer) -> None:
         """Look for the process at `peer`, which waits for a reply, unless the last search is too recent."""
         began_s = time.monotonic()
-        if began_s < self._next_s:
+        if began_s < self._next_search_s:
             return
         port = _port(peer)
         if port in (0, self._last_port):
             return
         self._last_port = port
-        used_s = time.thread_time()
+        cpu_before_s = time.thread_time()
         process = _owner(set(_sockets(port)))
-        self._next_s = began_s + (time.thread_time() - used_s) / TIME_SHARE_MAX
+        self._next_search_s = began_s + (time.thread_time() - cpu_before_s) / TIME_SHARE_MAX
         if process is not None and process not in self._found:
             self._found.add(process)
             self._on_found(process)

@@ -29,14 +29,15 @@ class Log:
     def __init__(self, calls_max: int) -> None:
         self.calls_max = calls_max
         self.process = os.getpid()
-        self._cluster: object = None
+        self._cluster: FaultLog | str | None = None
+        """What identifies the first client's cluster: the log of a test cluster's faults, or else its name."""
         self._addresses: Sequence[str] = ()
         self.lock = RLock()  # the native one, because gevent's cannot be shared with a blocking client's thread
         self.faults = FaultLog()
         self.zero_ns = self.now_ns()
         self.journal: Journal | None = None
         self.records: list[Entry | Hold] = []
-        self.named: dict[tuple[str, str], Entry] = {}
+        self.by_operation_id: dict[tuple[str, str], Entry] = {}
         """The calls that may be retried, by key and operation id."""
         self.calls = self.clients = self.transactions = 0
         self.client_ids: set[str] = set()
@@ -45,7 +46,7 @@ class Log:
         self.skipped: Counter[Reason] = Counter()
         self.other_clusters: set[str] = set()
         self.stopped: Stop | None = None
-        self.is_auditing = False
+        self.is_in_final_reads = False
         """Whether further calls are the final reads of `kvnode chaos`, rather than the program's."""
 
     def now_ns(self) -> int:
@@ -59,14 +60,14 @@ class Log:
             if self._cluster is None:
                 self._cluster = faults or cluster
                 self._addresses = addresses
-                self._claim()
+                self._claim_cluster()
                 self.faults = faults or self.faults
-                if not self.is_auditing and (self.journal is None or self.journal.is_empty):
+                if not self.is_in_final_reads and (self.journal is None or self.journal.is_empty):
                     self.zero_ns = self.now_ns()
             elif self._cluster != (faults or cluster):
                 raise ValueError("this History has recorded another cluster: create one for each cluster, test or seed")
             self._note_client(client_id)
-            if self.is_auditing:
+            if self.is_in_final_reads:
                 return "kvnode chaos"
             self.clients += 1
             return f"client {self.clients}"
@@ -79,7 +80,7 @@ class Log:
     def _find_faults(self, addresses: Sequence[str]) -> FaultLog | None:
         return fault_log.find(addresses)
 
-    def _claim(self) -> None:
+    def _claim_cluster(self) -> None:
         if self.journal is not None and self._addresses:
             self.journal.claim(self._addresses)
 
@@ -88,11 +89,11 @@ class Log:
         with self.lock:
             if self.journal is None:
                 self.journal = Journal.create(self.calls_max)
-                self._claim()
+                self._claim_cluster()
             return self.journal
 
-    def has_room(self) -> bool:
-        """Return whether a further call is recorded. If it is not, count it."""
+    def admit_call(self) -> bool:
+        """Return whether a further call is recorded. If it is not, count it as skipped."""
         if self.calls >= self.calls_max:
             self.stop(full(self.calls_max))
         if self.stopped:

@@ -18,6 +18,7 @@ from kvclient.wire.values import Version, format_etag
 from kvnode.faults.injections import Injection
 from kvnode.testing.checker.keyed import NEVER_NS
 from kvnode.testing.checker.operation import Operation
+from kvnode.testing.history.recording.journal import Journal
 from kvnode.testing.history.recording.log import Log
 from kvnode.testing.history.recording.recorder import continue_call
 from kvnode.testing.history.recording.records import (
@@ -34,9 +35,10 @@ from kvnode.testing.history.recording.records import (
 
 _CLIENT: Final = re.compile(r"^client \d+")
 _CHANGED: Final = Reason("settings", "the store's replicas, quorums or eviction changed during the recording")
-_RESULT: Final = ("status", "ended_ns", "result", "saw", "is_exact", "found", "wrote", "has_expiry")
-_TICKS_NS: Final = 1000
-_OWN: Final = ""
+_RESULT_FIELDS: Final = ("status", "ended_ns", "result", "saw", "is_exact", "found", "wrote", "has_expiry")
+_CLOCK_LEAD_NS: Final = 1000
+"""On virtual time, the log's clock runs ahead of that of the injections, by a nanosecond for each reading."""
+_OWN_PROCESS: Final = ""
 """The name of the history's own process."""
 
 
@@ -46,7 +48,7 @@ class Call:
 
     operation: Operation
     method: str
-    """Empty for a write that stands for the key's state before the recording."""
+    """The client's method, such as "put". It is empty unless the call `is_recorded`."""
     found: bytes = b""
     """The version of the value that the call found, if it is known."""
     wrote: bytes = b""
@@ -54,6 +56,11 @@ class Call:
     entry: Entry | None = None
     site: str = ""
     callers: tuple[int, ...] = ()
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether a client has made this call. Otherwise it stands for the key's state before the recording."""
+        return bool(self.method)
 
 
 @dataclass(slots=True)
@@ -77,6 +84,7 @@ class Recording:
     holds: list[Hold]
     skipped: Counter[Reason]
     stop: Reason | None
+    """Why the recording has ended early, unless the history's own process has ended it."""
     other_clusters: set[str]
     has_unrecorded_client: bool
     """Whether a process has noted that it cannot record its client."""
@@ -124,56 +132,84 @@ def call_of(entry: Entry, key: str) -> Call:
     return Call(operation, entry.method, entry.found, entry.wrote, entry, entry.origin.site, entry.origin.callers)
 
 
-def merged(log: Log) -> Recording:
-    """Return what all processes have recorded so far. They may go on meanwhile."""
-    with log.lock:
-        end_ns = log.now_ns()
-        skipped = log.skipped.copy()
-        others = set(log.other_clusters)
-        latest = {(_OWN, record.number): copy(record) for record in log.records}
-        stops = [log.stopped] if log.stopped else []
-    has_unrecorded_client = False
-    if journal := log.journal:
+@dataclass
+class _Collected:
+    """What the processes have recorded, before it is cut and put in order."""
+
+    latest: dict[tuple[str, int], Entry | Hold]
+    """The last state of each record, by the name of its process and its number."""
+    stops: list[Stop]
+    skipped: Counter[Reason]
+    other_clusters: set[str]
+    has_unrecorded_client: bool = False
+
+    def add_journal(self, journal: Journal) -> None:
+        """Add what the other processes have written."""
         for writer, record in journal.records():
             match record:
                 case Skip(reason):
-                    skipped[reason] += 1
+                    self.skipped[reason] += 1
                 case Stop():
-                    stops.append(record)
+                    self.stops.append(record)
                 case OtherCluster(addresses):
-                    others.add(addresses)
+                    self.other_clusters.add(addresses)
                 case _:
-                    latest[writer, record.number] = record
+                    self.latest[writer, record.number] = record
         cluster = set(journal.addresses())
         for note in journal.notes():
             if note and cluster and cluster.isdisjoint(note):
-                others.add(",".join(note))
+                self.other_clusters.add(",".join(note))
             else:
-                has_unrecorded_client = True
+                self.has_unrecorded_client = True
 
-    records = sorted(((writer, record) for (writer, _), record in latest.items()), key=lambda each: _began(each[1]))
-    # The final reads have an allowance of their own, so that they cannot fill the history.
-    counted = [record for writer, record in records if writer != _OWN or not log.is_auditing]
-    if len(counted) > log.calls_max:
-        stops.append(Stop(_began(counted[log.calls_max]), full(log.calls_max)))
-    stop = min(stops, key=lambda each: each.at_ns, default=None)
-    cut_ns = min(end_ns, stop.at_ns if stop else NEVER_NS)
-    kept = [(writer, record) for writer, record in records if _began(record) < cut_ns]
+
+def merged(log: Log) -> Recording:
+    """Return what all processes have recorded so far. They may go on meanwhile."""
+    with log.lock:
+        now_ns = log.now_ns()
+        collected = _Collected(
+            latest={(_OWN_PROCESS, record.number): copy(record) for record in log.records},
+            stops=[log.stopped] if log.stopped else [],
+            skipped=log.skipped.copy(),
+            other_clusters=set(log.other_clusters),
+        )
+    if journal := log.journal:
+        collected.add_journal(journal)
+
+    records = [(writer, record) for (writer, _), record in collected.latest.items()]
+    records.sort(key=lambda each: _began(each[1]))
+    stop = _first_stop(log, records, collected.stops)
+    end_ns = min(now_ns, stop.at_ns if stop else NEVER_NS)
+    kept = [(writer, record) for writer, record in records if _began(record) < end_ns]
     if stop and len(kept) < len(records):
-        skipped[stop.reason] += len(records) - len(kept)
+        collected.skipped[stop.reason] += len(records) - len(kept)
 
     _renumber(kept, log.clients)
-    entries = _joining_retries(_as_of(record, cut_ns) for _, record in kept if isinstance(record, Entry))
-    holds = [record for _, record in kept if isinstance(record, Hold)]
-    zero_ns = min([log.zero_ns, *(entry.call_ns - 1 for entry in entries[:1])])
-    # A client that another history has taken over may never be used again. A worker does not count its further calls.
-    why = stop.reason if stop and stop is not log.stopped else None
-    has_unrecorded_write = _last_unrecorded_write_ns(log) > (entries[0].call_ns if entries else zero_ns)
-    # On virtual time, the log's clock runs ahead by a nanosecond for each reading.
-    injections = [each for each in log.faults.all_injections() if each.at_ns >= zero_ns - _TICKS_NS]
+    entries = _joining_retries(_as_of(record, end_ns) for _, record in kept if isinstance(record, Entry))
+    zero_ns = min(log.zero_ns, entries[0].call_ns - 1) if entries else log.zero_ns
+    first_call_ns = entries[0].call_ns if entries else zero_ns
     return Recording(
-        zero_ns, cut_ns, entries, holds, skipped, why, others, has_unrecorded_client, has_unrecorded_write, injections
+        zero_ns,
+        end_ns,
+        entries,
+        holds=[record for _, record in kept if isinstance(record, Hold)],
+        skipped=collected.skipped,
+        # A client that another history has taken over may never be used again. A worker does not count its later calls.
+        stop=stop.reason if stop and stop is not log.stopped else None,
+        other_clusters=collected.other_clusters,
+        has_unrecorded_client=collected.has_unrecorded_client,
+        has_unrecorded_write=_last_unrecorded_write_ns(log) > first_call_ns,
+        injections=[each for each in log.faults.all_injections() if each.at_ns >= zero_ns - _CLOCK_LEAD_NS],
     )
+
+
+def _first_stop(log: Log, records: list[tuple[str, Entry | Hold]], stops: list[Stop]) -> Stop | None:
+    """Return when a process first stopped recording, or when the calls of all together exceeded the limit."""
+    # The final reads have an allowance of their own, so that they cannot fill the history.
+    counted = [record for writer, record in records if writer != _OWN_PROCESS or not log.is_in_final_reads]
+    if len(counted) > log.calls_max:
+        stops = [*stops, Stop(_began(counted[log.calls_max]), full(log.calls_max))]
+    return min(stops, key=lambda each: each.at_ns, default=None)
 
 
 def _last_unrecorded_write_ns(log: Log) -> int:
@@ -194,7 +230,7 @@ def _renumber(records: list[tuple[str, Entry | Hold]], own_clients: int) -> None
     clients: dict[tuple[str, str], int] = defaultdict(count(own_clients + 1).__next__)
 
     def renamed(writer: str, text: str) -> str:
-        found = None if writer == _OWN else _CLIENT.match(text)
+        found = None if writer == _OWN_PROCESS else _CLIENT.match(text)
         return text if found is None else f"client {clients[writer, found[0]]}{text[found.end() :]}"
 
     for number, (writer, record) in enumerate(records, 1):
@@ -208,6 +244,7 @@ def _renumber(records: list[tuple[str, Entry | Hold]], own_clients: int) -> None
 
 
 def _as_of(entry: Entry, at_ns: int) -> Entry:
+    """Return `entry`, after erasing its outcome if that was not yet known at `at_ns`."""
     if entry.ended_ns is not None and entry.ended_ns > at_ns:
         entry.status = "info"
         entry.ended_ns = None
@@ -233,6 +270,6 @@ def _joining_retries(entries: Iterable[Entry]) -> list[Entry]:
             continue
         continue_call(first, entry)
         if first.status == "info" and entry.status == "ok":
-            for name in _RESULT:
+            for name in _RESULT_FIELDS:
                 setattr(first, name, getattr(entry, name))
     return joined

@@ -1,4 +1,7 @@
-"""Enters the beginning and the end of one client's calls in a log."""
+"""Enters the beginning and the end of one client's calls in a log. `calls` decides what each entry says.
+
+`Recorder.begin` adds an entry with an unknown outcome, and the `Pending` that it returns fills in the result.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ class Recorder:
         self._client = log.add_client(table.cluster, list(map(str, table.addresses)), context.pool.client_id)
         self._stores: dict[str, tuple[Settings, Reason | None]] = {}
         self._sessions: dict[object, str] = {}
-        self._lapses: dict[bytes, int] = {}
+        self._times_forgotten: dict[bytes, int] = {}
         """How often the client has forgotten each key."""
         self.on_answer: Callable[[Entry, Item | None], None] | None = None
         """Gets each answered call with the item that it has written, of which the entry has only a short form."""
@@ -69,27 +72,27 @@ class Recorder:
         """Record that a call begins, now or at `entry.call_ns`."""
         log = self.log
         with log.lock:
-            if not log.has_room():
+            if not log.admit_call():
                 return Pending(self, name, None)
             # A client that has forgotten a key cannot order its calls by it (R50), so it counts as another client.
-            lapses = self._lapses.get(name)
-            if lapses is None:
-                lapses = self._lapses[name] = 0
+            times_forgotten = self._times_forgotten.get(name)
+            if times_forgotten is None:
+                times_forgotten = self._times_forgotten[name] = 0
             elif self.context.seen.is_forgotten(name):
-                lapses = self._lapses[name] = lapses + 1
-            if lapses:
-                entry.client = f"{self._client}.{lapses}"
+                times_forgotten = self._times_forgotten[name] = times_forgotten + 1
+            if times_forgotten:
+                entry.client = f"{self._client}.{times_forgotten}"
             entry.number = log.calls + 1
             entry.call_ns = entry.call_ns or log.now_ns()
-            entry.is_extra |= log.is_auditing
+            entry.is_extra |= log.is_in_final_reads
             if operation_id is not None:
                 entry.operation_id = str(operation_id)
-                first = log.named.get((entry.name, entry.operation_id))
+                first = log.by_operation_id.get((entry.name, entry.operation_id))
                 if first is not None and first.status != "fail":
                     continue_call(first, entry)
                     log.save(first)
                     return Pending(self, name, first, is_retry=True)
-                log.named[entry.name, entry.operation_id] = entry
+                log.by_operation_id[entry.name, entry.operation_id] = entry
             log.add(entry)
         return Pending(self, name, entry)
 
@@ -114,7 +117,7 @@ class Recorder:
         """Record that a lock was granted, and follow its lease. Return None if the log has no room."""
         log = self.log
         with log.lock:
-            if not log.has_room():
+            if not log.admit_call():
                 return None
             now_ns = log.now_ns()
             hold = Hold(log.calls + 1, name.decode(), origin, self._client, holder.token, asked_ns, now_ns, now_ns)
@@ -240,7 +243,7 @@ class Pending:
             operation_id = entry.operation_id
             if isinstance(error, OutcomeUnknown) and error.operation_id:
                 operation_id = error.operation_id
-                self._log.named[entry.name, operation_id] = entry
+                self._log.by_operation_id[entry.name, operation_id] = entry
             name = type(error).__name__ if isinstance(error, KvError) else ""
             self.amend(ended_ns=self._log.now_ns(), error=name, operation_id=operation_id)
 

@@ -112,6 +112,7 @@ class Entry(Struct, array_like=True, tag=True, gc=False):
     wrote: bytes = b""
     """The version that the call has written. Unless `is_exact`, it is the last that the client knows of the key."""
     has_expiry: bool = False
+    """Whether the item that the call has found or written expires."""
 
 
 class Hold(Struct, array_like=True, tag=True, gc=False):

@@ -38,17 +38,17 @@ def availability(
     seconds: Sequence[Second], bands: Iterable[Band] = (), *, height: int = AVAILABILITY_HEIGHT, step_s: float = 1
 ) -> str:
     """Return a stacked bar chart of operation outcomes per second, with successes at the bottom."""
-    top = max((second.ok + second.failed + second.unknown for second in seconds), default=0) or 1
+    calls_max = max((second.ok + second.failed + second.unknown for second in seconds), default=0) or 1
     step = WIDTH / max(1, len(seconds))
     parts = _bands(bands, step / step_s, height)
     for number, second in enumerate(seconds):
-        parts.append(_bar(number, second, step, height, top, step_s))
+        parts.append(_bar(number, second, step, height, calls_max, step_s))
     parts.append(_axis(len(seconds) * step_s, step / step_s, height))
-    parts.append(f'<text class="tick" x="2" y="10">{top / step_s:,.0f} calls/s</text>')
+    parts.append(f'<text class="tick" x="2" y="10">{calls_max / step_s:,.0f} calls/s</text>')
     return _svg("availability: operations by outcome, second by second", height + 14, parts)
 
 
-def _bar(number: int, second: Second, step: float, height: int, top: int, step_s: float) -> str:
+def _bar(number: int, second: Second, step: float, height: int, calls_max: int, step_s: float) -> str:
     x = number * step
     y = float(height)
     counts = (
@@ -58,20 +58,19 @@ def _bar(number: int, second: Second, step: float, height: int, top: int, step_s
         ("unknown", second.unknown),
     )
     message = f"second {number * step_s:g}: " + ", ".join(f"{calls} {name}" for name, calls in counts)
+    width = max(step - 0.5, 0.5)
     rectangles = []
     for name, calls in counts:
-        tall = calls / top * (height - 12)
+        part_px = calls / calls_max * (height - 12)
         if calls and name in ("failed", "unknown"):
-            tall = max(tall, _ERROR_HEIGHT_MIN)
-        y -= tall
+            part_px = max(part_px, _ERROR_HEIGHT_MIN)
+        y -= part_px
         if calls:
             rectangles.append(
-                f'<rect class="{name}" x="{x:.1f}" y="{y:.1f}" width="{max(step - 0.5, 0.5):.1f}" height="{tall:.1f}"/>'
+                f'<rect class="{name}" x="{x:.1f}" y="{y:.1f}" width="{width:.1f}" height="{part_px:.1f}"/>'
             )
     if second.is_outage:
-        rectangles.append(
-            f'<rect class="outage" x="{x:.1f}" y="{height - 4}" width="{max(step - 0.5, 0.5):.1f}" height="4"/>'
-        )
+        rectangles.append(f'<rect class="outage" x="{x:.1f}" y="{height - 4}" width="{width:.1f}" height="4"/>')
     return f"<g><title>{message}</title>{_hover(x, step, height)}{''.join(rectangles)}</g>"
 
 
@@ -110,10 +109,10 @@ def _bands(bands: Iterable[Band], step: float, height: int, *, is_named: bool = 
     parts = []
     for band in bands:
         x = band.begin_s * step
-        wide = (band.end_s - band.begin_s) * step
+        width = (band.end_s - band.begin_s) * step
         title = f"<title>{escape(band.label)}</title>" if is_named else ""
         parts.append(
-            f'<rect class="band" x="{x:.1f}" y="0" width="{max(wide, 1):.1f}" height="{height}">{title}</rect>'
+            f'<rect class="band" x="{x:.1f}" y="0" width="{max(width, 1):.1f}" height="{height}">{title}</rect>'
         )
     return parts
 

@@ -17,6 +17,7 @@ from kvnode.testing.history.checking.check import Results
 from kvnode.testing.history.checking.findings import Finding, grouped
 from kvnode.testing.history.checking.wording import NAMED_MAX
 from kvnode.testing.history.recording.merge import Call, call_of
+from kvnode.testing.history.recording.records import Entry
 from kvnode.testing.history.recording.values import readable
 from kvnode.testing.history.reporting import charts, client_stats
 
@@ -50,13 +51,8 @@ def figures(results: Results) -> tuple[str, str]:
     injected = [each for each in recording.injections if each.error]
     end_ns = max([costs.last_event_ns(recording, results.wording.faults), *(each.at_ns + 1 for each in injected)])
     step_s = charts.round_step_s((end_ns - recording.zero_ns) / 1e9, COLUMNS_MAX)
-    operations = [
-        # An error counts where the program got it, also if the outcome is unknown.
-        replace(call.operation, return_ns=entry.ended_ns) if entry.status == "info" else call.operation
-        for entry in recording.entries
-        if not entry.is_extra and (entry.error or entry.status != "fail")
-        for call in [call_of(entry, "")]
-    ]
+    drawn = [entry for entry in recording.entries if not entry.is_extra and (entry.error or entry.status != "fail")]
+    operations = list(map(_as_program_saw, drawn))
     step_ns = round(step_s * 1e9)
     steps = client_stats.by_second(operations, recording.zero_ns, end_ns, step_ns)
     for each in injected:
@@ -67,6 +63,12 @@ def figures(results: Results) -> tuple[str, str]:
     ]
     outcomes = charts.band_labels(bands, len(steps) * step_s) + charts.availability(steps, bands, step_s=step_s)
     return outcomes, charts.latency(steps, bands, step_s=step_s, height=90)
+
+
+def _as_program_saw(entry: Entry) -> Operation:
+    """Return a call's operation, which ends when the program got its error, also if the outcome is unknown."""
+    operation = call_of(entry, key="").operation
+    return replace(operation, return_ns=entry.ended_ns) if entry.status == "info" else operation
 
 
 def _count_error(step: client_stats.Second, injection: Injection) -> None:
@@ -120,7 +122,7 @@ def findings(title: str, found: Sequence[Finding], results: Results) -> Iterator
         finding = group[0]
         yield f"<h2>{title} {number} of {len(groups):,}: key {escape(finding.key)}</h2>"
         yield f"<p>{escape(finding.message)} {escape(wording.repeats(group))}</p>"
-        others = [call for call in results.calls.get(finding.key, ()) if call.method]
+        others = [call for call in results.calls.get(finding.key, ()) if call.is_recorded]
         evidence = [call.operation for call in finding.calls]
         yield timeline.figures(
             checker.Finding(title, finding.key, finding.message, evidence),
@@ -157,7 +159,7 @@ class _Labels(timeline.Labels):
 
     def _text(self, operation: Operation) -> str:
         call = self._calls[operation.index]
-        if not call.method:
+        if not call.is_recorded:
             return f"{readable(operation.value)} before the recording"
         outcome = wording.outcome(call).removesuffix(", and began").rstrip(",")
         return wording.request(call) + ("" if outcome == "was acknowledged" else f" {outcome}")
@@ -170,7 +172,7 @@ class _Labels(timeline.Labels):
         return ", ".join(filter(None, self._cells(operation)))
 
     def caller(self, operation: Operation) -> str:
-        return operation.client if self._calls[operation.index].method else ""
+        return operation.client if self._calls[operation.index].is_recorded else ""
 
     def time(self, elapsed_ns: int) -> str:
         return self._words.time(self._words.zero_ns + elapsed_ns)

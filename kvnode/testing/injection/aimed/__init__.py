@@ -7,7 +7,7 @@ reply of `kv.incr("orders")` in line 10. The call goes inwards through these lay
    the run's `trace` that the error has reached the program.
 2. `injection.injector.Injector` finds the call's site and its possible faults. It asks `aimed_faults`, which traces the
    call and answers "lost reply". A `Disturbance` then makes the call, discards the result, and raises `OutcomeUnknown`.
-3. `history.recording.calls.CallObserver` records what really happens, which is a successful `incr`.
+3. `history.recording.observer.CallObserver` records what really happens, which is a successful `incr`.
 
 Random faults use only the layers 2 and 3, and a plain history only layer 3. The layers cannot pass arguments to each
 other, because each has the method's own signature. A blocking call may also move to the client's thread, whose stack
@@ -17,7 +17,7 @@ lacks the program. So four context variables go with the call:
 |---|---|---|---|
 | `aimed_faults.details` | Layer 1 | The key, its stale value and its expiry | `aimed_faults`, the disturbance |
 | `handling.inherited` | Layer 1 | Whether the caller is cleaning up, and in which thread | `aimed_faults`, `handling` |
-| `injection.injector._outer` | Layer 2 | The program's call, whose inner calls get no fault of their own | Layer 2 |
+| `injector._program_call` | Layer 2 | The program's call, whose inner calls get no fault of their own | Layer 2 |
 | `callers.inherited` | Layer 2 | The program's line and thread | All layers |
 
 If a call moves to another thread before it reaches layer 1, `handling.copy_context` sets the two named `inherited`.

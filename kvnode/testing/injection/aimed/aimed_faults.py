@@ -49,11 +49,13 @@ class Details:
 
     method: str = ""
     name: str = ""
+    """The store's name, a NUL, and the key. It is empty unless the call has one key."""
     is_delete: bool = False
     is_create: bool = False
     w: int = 0
     variant: str = ""
     stale: Stale | None = None
+    """The earlier state that a read may find, if any."""
     expire: Step[bool] | None = None
     """Ends the key's life, and returns whether it still had a TTL. This is None unless the key was given one."""
     id_lifetime_s: float = inf
@@ -216,12 +218,12 @@ class AimedFaults(CallFaults):
 
 async def _becomes_quiet(trace: Trace, quiet_s: float, limit_s: float) -> bool:
     """Wait until no client has made a call for `quiet_s`. Return False if `limit_s` or the run's faults end first."""
-    count = 0
+    events_read = 0
     active_s = runtime.monotonic_s()
     until_s = active_s + limit_s
     while (now_s := runtime.monotonic_s()) < until_s and trace.is_armed:
-        if events := trace.events(count):
-            count += len(events)
+        if events := trace.events(events_read):
+            events_read += len(events)
             active_s = now_s
         if now_s - active_s >= quiet_s:
             return True

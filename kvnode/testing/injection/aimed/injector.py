@@ -1,19 +1,19 @@
-"""Extends the injector of random faults for a sweep: it adds crashes, held writes, stale reads and expiries.
+"""Extends the injector of random faults for a sweep. It finds out which further faults a call can have.
 
-It also notes when an error reaches the program, which one for a single key of a batch may never do.
+It also tells the run's trace what each call has written, and when an error reaches the program. The error for a single
+key of a batch may never do that.
 """
 
 from __future__ import annotations
 
 import os
-import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import cache, partial, wraps
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
-from kvclient import Item, KvError, Lease, OutcomeUnknown, Store, tasks
+from kvclient import Item, KvError, Lease, Store, tasks
 from kvclient.operation_ids import parse_operation_id
 from kvclient.ops.locks.holder import Holder
 from kvclient.ops.requests.context import ClientContext
@@ -24,13 +24,14 @@ from kvnode.faults.call_faults import CallFaults
 from kvnode.faults.injections import Kind
 from kvnode.faults.sites import SiteCall
 from kvnode.testing.history.recording import callers, connections
-from kvnode.testing.history.recording.calls import Arguments, CallObserver
+from kvnode.testing.history.recording.calls import Arguments
+from kvnode.testing.history.recording.observer import CallObserver
 from kvnode.testing.history.recording.recorder import CRDTS
 from kvnode.testing.history.recording.records import Entry, Origin
 from kvnode.testing.injection.aimed import handling, key_states
 from kvnode.testing.injection.aimed.aimed_faults import AimedFaults, Details, details
+from kvnode.testing.injection.aimed.disturbance import SweepDisturbance
 from kvnode.testing.injection.aimed.trace import CURRENT, Answer
-from kvnode.testing.injection.disturbance import Disturbance
 from kvnode.testing.injection.injector import Injector, attach, refused
 from kvnode.util import current_request
 
@@ -55,48 +56,6 @@ def _opened(directory: Path, process: int) -> AimedFaults:
     return AimedFaults(directory)
 
 
-class _SweepDisturbance(Disturbance):
-    async def read(self, step: Step[T], timeout_s: float, *, needs_quorum: bool) -> T:
-        if self.kind == "expiry":
-            return await self._after_expiry(step)
-        if self.kind != "stale read":
-            return await super().read(step, timeout_s, needs_quorum=needs_quorum)
-        self.note()
-        given = cast(Details, details.get())
-        assert given.stale is not None
-        if given.method == "count":
-            return cast(T, max(0, cast(int, await step()) + given.stale.count_change))
-        # Neither the cluster nor the history sees the call.
-        return cast(T, given.stale.item is not None if given.method == "exists" else given.stale.item)
-
-    async def write(self, step: Step[T], timeout_s: float, error: OutcomeUnknown, *, needs_quorum: bool) -> T:
-        if self.kind == "expiry":
-            return await self._after_expiry(step)
-        # Without a holder, the lost lock is a Dapr lock.
-        if self.kind == "slow write" or (self.kind == "lost lock" and self.holder is None):
-            self.note()
-            return await cast(AimedFaults, self.faults).hold(self.context, step, timeout_s)
-        if self.kind == "crash":
-            self.note()
-            try:
-                await cast(AimedFaults, self.faults).deliver(self.context)
-            finally:
-                os.kill(os.getpid(), signal.SIGKILL)
-        aim = cast(AimedFaults, self.faults).trace.aim
-        if self.holder is not None and aim is not None and aim.hides_loss:
-            self.holder.loss._is_known = True
-        return await super().write(step, timeout_s, error, needs_quorum=needs_quorum)
-
-    async def _after_expiry(self, step: Step[T]) -> T:
-        expire = cast(Details, details.get()).expire
-        assert expire is not None
-        if await expire():
-            self.note()
-        else:
-            self.put_back()
-        return await step()
-
-
 async def _expire(store: Store, key: str) -> bool:
     """Delete a key from every replica, and return True, unless the key is gone or has lost its TTL."""
     with suppress(KvError):  # such as a conflict with another caller, whose value may be permanent
@@ -119,7 +78,7 @@ def _has_condition(operations: object) -> bool:
 class SweepInjector(Injector):
     """The `kvclient.recording.Observer` of a client in a sweep."""
 
-    disturbance = _SweepDisturbance
+    disturbance = SweepDisturbance
 
     def __init__(self, context: ClientContext, inner: CallObserver, faults: AimedFaults) -> None:
         super().__init__(context, inner, faults)
@@ -127,7 +86,7 @@ class SweepInjector(Injector):
         self._aimed = faults
         self._run = faults.trace.directory
 
-    def _follow(self) -> None:
+    def _follow_run(self) -> None:
         """Prepare for a call. For each run, the gateway forgets all keys and joins a new history."""
         self._aimed.follow()
         if self._run != self._aimed.trace.directory:
@@ -149,20 +108,25 @@ class SweepInjector(Injector):
 
         @wraps(disturbed)
         async def call(*arguments: Any, **options: Any) -> Any:
-            self._follow()
+            self._follow_run()
             key = arguments[0] if arguments else options.get("key")
             given = self._details(store, method, key, options)
             result = await self.step(partial(disturbed, *arguments, **options), given)
             if (request := current_request.served.get()) and isinstance(key, str):
                 self._aimed.dapr_locks.note(request.name, store, method, key, result)
-            if method == "update" and options.get("operation_id") is not None and store.type == "value":
-                self._aimed.trace.add(key_states.answer_of_update(store, result, given.w))
-            elif store.type != "value" and given.name and (given.is_delete or isinstance(result, Item)):
-                presence = "absent" if given.is_delete else key_states.presence_of(result)  # no history records a CRDT
-                self._aimed.trace.add(Answer(given.name, self._context.pool.client_id, presence=presence))
+            self._note_unrecorded_answer(store, options, given, result)
             return result
 
         return call
+
+    def _note_unrecorded_answer(self, store: Store, options: Arguments, given: Details, result: Any) -> None:
+        """Trace the results that no history records: those of an update with an operation id, and of a CRDT."""
+        if store.type == "value":
+            if given.method == "update" and options.get("operation_id") is not None:
+                self._aimed.trace.add(key_states.answer_of_update(store, result, given.w))
+        elif given.name and (given.is_delete or isinstance(result, Item)):
+            presence = "absent" if given.is_delete else key_states.presence_of(result)
+            self._aimed.trace.add(Answer(given.name, self._context.pool.client_id, presence=presence))
 
     def _site_call(self, faults: CallFaults, method: str, origin: Origin, key: object) -> SiteCall:
         call = super()._site_call(faults, method, origin, key)
@@ -181,7 +145,7 @@ class SweepInjector(Injector):
 
         @wraps(disturbed)
         def call(*arguments: Any, **options: Any) -> Any:
-            self._follow()
+            self._follow_run()
             return disturbed(*arguments, **options)
 
         return call
@@ -253,7 +217,9 @@ class SweepInjector(Injector):
         """Note that the program is about to get `error`, if that is the effect of the run's fault."""
         hit = self._aimed.undelivered
         aim = self._aimed.trace.aim
-        if hit is None or aim is None or (hit.site.method == "get" and hit.site.line.startswith(_BULK_GETS)):
+        if hit is None or aim is None:
+            return
+        if hit.site.method == "get" and hit.site.line.startswith(_BULK_GETS):
             return
         if aim.kind == "lost lock" and not (callers.inherited.get() or callers.origin()).is_lock:
             handling.mark(error)
@@ -276,7 +242,7 @@ class SweepInjector(Injector):
 
     def transaction(self, lease: Lease | None, timeout_s: float) -> TransactionObserver:
         """Disturb an `atomically` or a `snapshot`."""
-        self._follow()
+        self._follow_run()
         return _Transaction(self, super().transaction(lease, timeout_s))
 
 

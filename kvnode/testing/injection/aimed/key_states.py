@@ -23,7 +23,7 @@ from kvnode.testing.injection.aimed.trace import Answer, Presence, Trace
 
 _READS: Final = ("read", "exists")
 _DELETES: Final = ("delete", "pop")
-_UNKNOWN: Final = b"", 0, 0
+_UNKNOWN_ITEM: Final = b"", 0, 0
 """The item of a write whose reply does not show the value."""
 
 
@@ -37,7 +37,7 @@ def answer_of(entry: Entry, client: str, item: Item | None, w: int) -> Answer:
     copies = max(w, entry.copies or 0, quorum)
     answer = Answer(entry.name, client, entry.wrote, copies, presence="absent")
     if entry.f not in _DELETES:
-        answer.item = _UNKNOWN if item is None else (item_content(item), *item._times())
+        answer.item = _UNKNOWN_ITEM if item is None else (item_content(item), *item._times())
         answer.presence = "permanent" if item is None else presence_of(item)
     return answer
 
@@ -86,6 +86,8 @@ class Stale(NamedTuple):
 
 @dataclass
 class _Key:
+    """The last two writes of a key."""
+
     previous: Answer
     last: Answer
     informed: set[str] = field(default_factory=set)

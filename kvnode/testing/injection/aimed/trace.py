@@ -1,4 +1,6 @@
-"""What a sweep and its program's processes tell each other. The files are in the directory of the run's history.
+"""The files through which a sweep tells its program's processes the fault, and they tell it what happened.
+
+They are in the directory of the run's history:
 
     aim      the fault of this run, and the lines of the sweep's first run
     armed    exists until the faults end
@@ -202,7 +204,9 @@ class Trace:
         """Add a call, and return the run's fault if this call gets it."""
         self.add(call)
         aim = self.aim
-        if aim is None or call.is_late or call.site != aim.site or aim.kind not in call.possible or self._take("skip"):
+        if aim is None or call.is_late or call.site != aim.site or aim.kind not in call.possible:
+            return None
+        if self._take("skip"):
             return None
         return aim.kind if self._take("due") else None
 
@@ -212,6 +216,7 @@ class Trace:
             (self.directory / "due").touch()
 
     def _take(self, name: str) -> bool:
+        """Delete a file, and return whether this process was the one to do it."""
         try:
             (self.directory / name).unlink()
         except FileNotFoundError:
