@@ -73,8 +73,8 @@ class SimDisk(MemoryDisk):
         return self._is_stalled
 
     @is_stalled.setter
-    def is_stalled(self, is_held: bool) -> None:
-        self._is_stalled = is_held
+    def is_stalled(self, is_stalled: bool) -> None:
+        self._is_stalled = is_stalled
         if self.on_change is not None:
             self.on_change()
 
@@ -132,9 +132,8 @@ class SimDisk(MemoryDisk):
             if row is not None and name.startswith(_DELTAS):
                 key = row_delta.key_of(row_codec.meta_name(name))
                 with suppress(DamagedRow):  # the node finds an injected fault when it reads the row
-                    states.append(
-                        (key, row_delta.apply(key, self._row(key), row_codec.decode_meta(name, self.rows[name])))
-                    )
+                    state = row_delta.apply(key, self._row(key), row_codec.decode_meta(name, self.rows[name]))
+                    states.append((key, state))
         return states
 
     def _row(self, key: bytes) -> KeyState:

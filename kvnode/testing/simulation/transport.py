@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf, log
 from random import Random
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from xxhash import xxh3_64_intdigest
 
@@ -41,6 +41,16 @@ class _Signal:
     receiver: SimProcess
     arrive: Callable[[], None]
     handle: SimHandle
+
+
+class _Packet(NamedTuple):
+    """Bytes of a flow that are in flight."""
+
+    due_s: float
+    reach_s: float
+    """The time at which it would arrive with unlimited bandwidth."""
+    data: bytes
+    """Empty for the end of the stream."""
 
 
 class Wire:
@@ -164,12 +174,8 @@ class Flow:
         self.on_bytes = on_bytes
         self.sender: SimTransport
         self.receiver: SimTransport
-        self.queue: deque[tuple[float, float, bytes]] = deque()
-        """The packets in flight, oldest first.
-
-        Each is a tuple of its arrival time, the time at which it would arrive with unlimited bandwidth, and its data.
-        Empty data means EOF.
-        """
+        self.queue: deque[_Packet] = deque()
+        """The packets in flight, oldest first."""
         self.queued_bytes = 0
         self.due_s = 0.0
         self.reset_s = self.armed_s = inf
@@ -177,7 +183,10 @@ class Flow:
 
         Each is infinity while no such event is pending.
         """
-        self.is_cut = self.is_lost = False
+        self.is_cut = False
+        """If true, the sender's further writes are dropped."""
+        self.is_lost = False
+        """If true, nothing is ever delivered again, not even a reset."""
         self.resets: Flow | None = None
         """If set, packets are discarded, and answered with a reset on that flow."""
 
@@ -213,12 +222,12 @@ class Flow:
         size = len(data)
         reach_s = self.sender.loop.now_s + wire.delay_s(self.rng)
         self.due_s = due_s = max(reach_s, self.due_s) + size / wire._bytes_per_s
-        self.queue.append((due_s, reach_s, data))
+        self.queue.append(_Packet(due_s, reach_s, data))
         self.queued_bytes += size
 
     def hasten(self, latest_s: float) -> None:
         """Let everything in flight arrive by `latest_s`, in order and as far as the bandwidth allows."""
-        self.queue = deque((due_s, min(reach_s, latest_s), data) for due_s, reach_s, data in self.queue)
+        self.queue = deque(packet._replace(reach_s=min(packet.reach_s, latest_s)) for packet in self.queue)
         self.reschedule()
         if latest_s < self.reset_s < inf:
             self.reset_s = latest_s
@@ -232,18 +241,18 @@ class Flow:
         pieces, self.queue = self.queue, deque()
         for _, reach_s, data in pieces:
             due_s = max(reach_s, due_s) + len(data) / bytes_per_s
-            self.queue.append((due_s, reach_s, data))
+            self.queue.append(_Packet(due_s, reach_s, data))
         self.due_s = due_s
         self.arm()
 
     def arm(self) -> None:
         """Schedule the delivery of the first queued packet, unless the link is blocked or the receiver cannot read."""
-        if not self.queue or self.queue[0][0] >= self.armed_s or self.wire._is_blocked or self.is_lost:
+        if not self.queue or self.queue[0].due_s >= self.armed_s or self.wire._is_blocked or self.is_lost:
             return
         receiver = self.receiver
         if not receiver.takes_bytes:
             return
-        self.armed_s = due_s = self.queue[0][0]
+        self.armed_s = due_s = self.queue[0].due_s
         loop = receiver.loop
         loop.post(loop.kernel if receiver.process.is_dead else receiver.process, due_s, self._arrive, due_s)
 
@@ -265,8 +274,8 @@ class Flow:
             self.arm()
             return
         queue.popleft()
-        while data and queue and queue[0][0] <= now_s and queue[0][2]:
-            data += queue.popleft()[2]
+        while data and queue and queue[0].due_s <= now_s and queue[0].data:
+            data += queue.popleft().data
         if data:
             self.queued_bytes -= len(data)
             self.sender.on_drained()
@@ -298,7 +307,7 @@ class Flow:
             data = data[: kept - self.queued_bytes]
             if not data:
                 break
-            self.queue.append((due_s, reach_s, data))
+            self.queue.append(_Packet(due_s, reach_s, data))
             self.queued_bytes += len(data)
 
     def reset(self) -> None:
@@ -331,11 +340,11 @@ class SimTransport(asyncio.Transport):
         self._protocol: asyncio.Protocol
         self._is_connected = self._is_closing = self._has_ended = self._is_gone = self._has_unread = False
         self._is_reading = True
-        self._is_paused = False
+        self._is_writing_paused = False
         self.is_powered_off = False
         """True if this end of the connection is on a machine that has lost power, and so responds to nothing."""
-        self._high = 64 * 1024
-        self._low = 16 * 1024
+        self._high_water_bytes = 64 * 1024
+        self._low_water_bytes = 16 * 1024
 
     # -- the `asyncio.Transport` interface
 
@@ -343,8 +352,8 @@ class SimTransport(asyncio.Transport):
         if self._is_closing or self._has_ended or not data or self.process.is_dead:
             return
         self._out.push(bytes(data))
-        if not self._is_paused and self._out.queued_bytes - self._socket_bytes > self._high:
-            self._is_paused = True
+        if not self._is_writing_paused and self._out.queued_bytes - self._socket_bytes > self._high_water_bytes:
+            self._is_writing_paused = True
             self._protocol.pause_writing()
 
     def write_eof(self) -> None:
@@ -378,23 +387,21 @@ class SimTransport(asyncio.Transport):
         """For "peercert", return a certificate with the peer's true host name, as TLS would. Otherwise return
         `default`.
         """
+        if name != "peercert":
+            return default
         other = self._into.sender.process.name
-        return (
-            {
-                "subjectAltName": (("URI", make_uri(self.loop.network.cluster, "node", other)),),
-                "notBefore": "Jan  1 00:00:00 1970 GMT",
-                "notAfter": "Dec 31 23:59:59 9999 GMT",
-            }
-            if name == "peercert"
-            else default
-        )
+        return {
+            "subjectAltName": (("URI", make_uri(self.loop.network.cluster, "node", other)),),
+            "notBefore": "Jan  1 00:00:00 1970 GMT",
+            "notAfter": "Dec 31 23:59:59 9999 GMT",
+        }
 
     def get_write_buffer_size(self) -> int:
         return max(0, self._out.queued_bytes - self._socket_bytes)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._high = 64 * 1024 if high is None else high
-        self._low = self._high // 4 if low is None else low
+        self._high_water_bytes = 64 * 1024 if high is None else high
+        self._low_water_bytes = self._high_water_bytes // 4 if low is None else low
 
     def pause_reading(self) -> None:
         self._is_reading = False
@@ -444,14 +451,14 @@ class SimTransport(asyncio.Transport):
     def on_drained(self) -> None:
         """Handle the delivery of some sent bytes: let a paused protocol write again, or complete a pending close."""
         waiting_bytes = self._out.queued_bytes - self._socket_bytes
-        if self._is_paused and waiting_bytes <= self._low:
+        if self._is_writing_paused and waiting_bytes <= self._low_water_bytes:
             self.loop.post(self.process, 0.0, self._resume_writing)
         if self._is_closing and waiting_bytes <= 0:
             self._finish_if_drained()
 
     def _resume_writing(self) -> None:
-        if self._is_paused and not self._is_gone and self.get_write_buffer_size() <= self._low:
-            self._is_paused = False
+        if self._is_writing_paused and not self._is_gone and self.get_write_buffer_size() <= self._low_water_bytes:
+            self._is_writing_paused = False
             self._protocol.resume_writing()
 
     def _finish_if_drained(self) -> None:

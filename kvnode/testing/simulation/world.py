@@ -52,7 +52,7 @@ from kvnode.server.security.credentials import Credentials
 from kvnode.server.storage.errors import StorageError
 from kvnode.testing.simulation.clocks import SimClock, sim_runtime
 from kvnode.testing.simulation.disks import OnRow, SimDisk, SimEngine
-from kvnode.testing.simulation.loop import SimError, SimLoop
+from kvnode.testing.simulation.loop import EPOCH_S, SimError, SimLoop
 from kvnode.testing.simulation.network import SOCKET_BYTES, SimNetwork
 from kvnode.testing.simulation.plaintext import PlaintextCredentials
 from kvnode.testing.simulation.processes import SimProcess, SimTask
@@ -98,6 +98,7 @@ class SimHost:
         self.node_id = self.rng.getrandbits(64) or 1
         self.incarnation = 0
         self.is_bound = False
+        """True once the node has served, which binds its data directory to the cluster."""
         self.since = 0
         """The number (incarnation) of the node's first start after its most recent unclean shutdown.
 
@@ -106,11 +107,12 @@ class SimHost:
         self.first: Epoch | None = None
         """The initial ring that is saved in the data directory, or None if the node takes it from the cluster file."""
         self.is_clean = True
+        """True unless the last process is still running, or has ended without a graceful stop."""
         self.is_restored = False
         """True once the data directory has been replaced by an old copy."""
         self.has_lost = False
         """True if a crash may have lost acknowledged writes, because `durability = "os"` skips syncs (R48)."""
-        self._is_volatile = False
+        self._has_unsynced_store = False
         self.has_missed = False
         """True if the node could not store a write that it coordinated. Recorded only in runs without anti-entropy."""
         self.hints: list[Hints] = []
@@ -211,7 +213,8 @@ class SimHost:
         self.engine = SimEngine(loop, process, self.disk, partial(self._die, process))
         identity = ProcessIdentity(self.name, self.node_id, self.incarnation, self.rng.getrandbits(63))
         runtime = sim_runtime(loop, process, self.clock)
-        self.since = self.since if self.is_clean and self.since else self.incarnation
+        if not (self.is_clean and self.since):
+            self.since = self.incarnation
         self.is_clean = False
         credentials = cast(Credentials, PlaintextCredentials())
         hooks = ProcessHooks(
@@ -230,10 +233,10 @@ class SimHost:
             is_new=not self.is_bound, since=self.since, first=self.first, is_repair_held=self.world.is_repair_held,
         )  # fmt: skip
         self.node.rpcs.errors.on_internal_error = _reraise
-        self._is_volatile = bool(self.node.view.unsynced)
+        self._has_unsynced_store = bool(self.node.view.unsynced)
 
     def _note_durability(self) -> None:
-        self._is_volatile |= bool(self.node.view.unsynced)
+        self._has_unsynced_store |= bool(self.node.view.unsynced)
 
     async def _serve_until_stopped(self, node: Node) -> None:
         await node.lifecycle.start()
@@ -303,7 +306,7 @@ class SimHost:
         if self.process is not None:
             self.world.loop.before_kill(self.process)
         if self.process is not None:  # `before_kill` may have found an exception that ended the process
-            self.has_lost |= self.engine.crash_disk(keep_unsynced) and self._is_volatile
+            self.has_lost |= self.engine.crash_disk(keep_unsynced) and self._has_unsynced_store
             self._end(self.process, silently=silently)
 
     def _end(self, process: SimProcess, *, silently: bool) -> None:
@@ -355,19 +358,20 @@ class SimWorld:
         # the methods that it does not implement raise
         self.loop = SimLoop(self.stream("loop"), fifo=fifo)  # type: ignore[abstract]
         self.loop.step_s = self.rng.choice(STEPS_S)
-        first = config.nodes[-1]
-        more = tuple(
-            replace(first, id=f"n{len(config.nodes) + 1 + i}", port=first.port + 1 + i, zone=f"spare{i}")
+        last = config.nodes[-1]
+        spare_nodes = tuple(
+            replace(last, id=f"n{len(config.nodes) + 1 + i}", port=last.port + 1 + i, zone=f"spare{i}")
             for i in range(spares)
         )
-        names = {(node.host, node.port): node.id for node in (*config.nodes, *more)}
+        with_spares = replace(config, nodes=(*config.nodes, *spare_nodes))
+        names = {(node.host, node.port): node.id for node in with_spares.nodes}
         self.network = self.loop.network = SimNetwork(self.loop, self.stream("network"), names)
         self.network.cluster = config.cluster_name
         self.network.socket_bytes = self.rng.choice(SOCKETS_BYTES)
-        whole = replace(config, nodes=(*config.nodes, *more))
         self._initial_node_count = len(config.nodes)
         self.hosts = [
-            SimHost(self, index, config if index < len(config.nodes) else whole) for index in range(len(whole.nodes))
+            SimHost(self, index, config if index < len(config.nodes) else with_spares)
+            for index in range(len(with_spares.nodes))
         ]
         self.replicas = len(self.hosts)
         """Number of simulated disks created so far, including replaced ones. It is the next disk's `replica` number."""
@@ -417,7 +421,7 @@ class SimWorld:
     @property
     def now_ms(self) -> float:
         """Virtual time since the start of the run, in milliseconds."""
-        return (self.loop.now_s - 1000.0) * 1000
+        return (self.loop.now_s - EPOCH_S) * 1000
 
     def watch(self, *, on_durable: OnRow | None = None, on_written: OnRow | None = None) -> None:
         """Set the callbacks for each row that any disk syncs (`on_durable`) or writes (`on_written`).
@@ -491,7 +495,8 @@ class SimWorld:
         """Redirect the "kvnode" logger to `on_event` and suppress its other output."""
         log = logging.getLogger("kvnode")
         handler = _LogForwarder(self)
-        before = log.level, log.propagate
+        level = log.level
+        propagate = log.propagate
         log.setLevel(logging.INFO if self.on_event is not None else logging.CRITICAL + 1)
         log.propagate = False
         log.addHandler(handler)
@@ -499,8 +504,8 @@ class SimWorld:
             yield
         finally:
             log.removeHandler(handler)
-            log.propagate = before[1]
-            log.setLevel(before[0])
+            log.propagate = propagate
+            log.setLevel(level)
 
     def close(self) -> None:
         """End the run and close all remaining coroutines. No further events are reported."""
