@@ -81,7 +81,8 @@ class Spec:
         if self.kind is str:
             return f"a string of {bounds} characters"
         what = {int: "an integer", float: "a number"}[self.kind]
-        other = f'"{self.word}", or ' if self.word else "0, or " if self.allows_zero else ""
+        zero = "0, or " if self.allows_zero else ""
+        other = f'"{self.word}", or ' if self.word else zero
         return f"{other}{what} from {bounds} {self.unit}".rstrip()
 
     def convert(self, value: object) -> object:
@@ -189,6 +190,11 @@ def without_unused(table: type, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return `values` without the settings that the previous release lacks, if they have their defaults (R197)."""
     unused = newer_defaults(table, MIN_VERSION)
     return {key: value for key, value in values.items() if value != unused.get(key, MISSING)}
+
+
+def used_keys(settings: object) -> dict[str, Any]:
+    """Return the keys and values that a cluster file states for a table's dataclass. See `without_unused`."""
+    return without_unused(type(settings), to_table(settings))
 
 
 def format_table(heading: str, values: Mapping[str, Any]) -> str:

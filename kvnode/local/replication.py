@@ -8,8 +8,8 @@ from typing import Any
 from kvclient.errors import ConfigError
 from kvclient.wire.stores import MAJORITY
 from kvnode.config import DEFAULT_STORE, Config, StoreConfig
-from kvnode.config.cluster import default_r
 from kvnode.config.schema import read_table
+from kvnode.config.stores import default_r
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class Replication:
             if isinstance(self.r, int) and _has_default_r(store) and _has_default_r(default):
                 given["r"] = self.r
             r = given.get("r", default_r({"w": w}) if _has_default_r(store) else store.r)
-            if r == MAJORITY != w and store.name == DEFAULT_STORE:
+            if r == MAJORITY and w != MAJORITY and store.name == DEFAULT_STORE:
                 raise ConfigError(f"-r majority needs -w majority, but W is {w}; give both, or a number for -r")
             return replace(store, w=w, r=r)
 

@@ -23,8 +23,8 @@ from kvclient.wire.integers import integer_content
 from kvclient.wire.lock_keys import TOKENS
 from kvclient.wire.values import TAG_BYTES, TAG_JSON, body_pack, content_pack
 from kvnode.config import DEFAULT_STORE, Config, StoreConfig, store_tables
-from kvnode.config.cluster import check_store
 from kvnode.config.schema import read_table
+from kvnode.config.stores import check_store
 from kvnode.core import store_record
 from kvnode.core.membership import Epoch, pack_ring
 from kvnode.core.model import crdt
