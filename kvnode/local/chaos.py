@@ -31,9 +31,8 @@ class Chaos:
 
     def __init__(self, faults: ProcessFaults, seed: int, kinds: Iterable[str] | None) -> None:
         """Raises ValueError if a kind is unknown, or impossible in this cluster."""
-        self._kinds = chosen = chosen_kinds(
-            kinds, [kind for kind in KINDS if faults.can_partition or kind != "partition"]
-        )
+        possible = [kind for kind in KINDS if faults.can_partition or kind != "partition"]
+        self._kinds = chosen = chosen_kinds(kinds, possible)
         rng = random.Random(seed)
         injectors = {"kill": faults.kill, "pause": faults.pause, "partition": partitioning(faults, rng)}
         self._faults = faults

@@ -50,8 +50,8 @@ class Child:
         """Set while no process is running."""
         self.gone.set()
         self._process: asyncio.subprocess.Process | None = None
-        self._started = ""
-        self._log_from = 0
+        self._start_time = ""
+        self._log_offset = 0
 
     @property
     def pid(self) -> int:
@@ -69,12 +69,12 @@ class Child:
     def stats(self) -> NodeState:
         """Return this process's status (address, process id, phase and log path) for the supervisor's state file."""
         pid = self.pid
-        return NodeState(self.name, self.address, pid, self._started if pid else "", self.phase, str(self.log))
+        return NodeState(self.name, self.address, pid, self._start_time if pid else "", self.phase, str(self.log))
 
     async def start(self, command: list[str], variables: Mapping[str, str]) -> None:
         """Start the process with extra environment variables, appending its stderr to the log."""
         with files.open_own(self.log, append=True) as log:
-            self._log_from = log.tell()
+            self._log_offset = log.tell()
             self._process = await asyncio.create_subprocess_exec(
                 *command,
                 stdin=asyncio.subprocess.DEVNULL,
@@ -83,7 +83,7 @@ class Child:
                 env={**os.environ, **variables},
                 start_new_session=True,
             )
-        self._started = statefile.process_started(self._process.pid) or ""
+        self._start_time = statefile.process_started(self._process.pid) or ""
         self.phase = "starting"
         self.settled.clear()
         self.gone.clear()
@@ -96,15 +96,17 @@ class Child:
         process = self._process
         assert process is not None
         async for phase in self._announced(process):
-            self.phase = phase if self.phase in ("starting", "waiting") else self.phase
+            if self.phase in ("starting", "waiting"):
+                self.phase = phase
             self.settled.set()
             changed()
         code = await process.wait()
-        expected, self.phase = self.phase == "stopping", "down"
+        is_expected = self.phase == "stopping"
+        self.phase = "down"
         self.settled.set()
         self.gone.set()
         changed()
-        if not expected:
+        if not is_expected:
             report(self.exit_message(process.pid, code))
 
     async def _announced(self, process: asyncio.subprocess.Process) -> AsyncIterator[Phase]:
@@ -119,7 +121,7 @@ class Child:
 
     def log_tail(self) -> str:
         """Return the last log lines of the current or most recent process, indented for use in a message."""
-        lines = statefile.tail(self.log, LOG_LINES, self._log_from)
+        lines = statefile.tail(self.log, LOG_LINES, self._log_offset)
         return "".join(f"\n  {self.name}| {logs.parse_message(line)}" for line in lines)
 
     def exit_message(self, pid: int, code: int) -> str:

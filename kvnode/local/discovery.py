@@ -27,11 +27,12 @@ _PROC = Path("/proc")
 def clusters() -> dict[Path, list[NodeState]]:
     """Return the running processes of each local cluster, by the resolved path of its data directory."""
     found: dict[Path, list[NodeState]] = {}
-    for pid, line in _lines_in_proc() if (_PROC / "self/cmdline").exists() else _lines_of_ps():
+    command_lines = _lines_in_proc() if (_PROC / "self/cmdline").exists() else _lines_of_ps()
+    for pid, line in command_lines:
         if (match := _CHILD.search(line)) and (started := statefile.process_started(pid)):
-            found.setdefault(Path(match[2]).resolve(), []).append(
-                NodeState(match[1], address="", pid=pid, started=started, state="", log="")
-            )
+            name, directory = match.groups()
+            process = NodeState(name, address="", pid=pid, started=started, state="", log="")
+            found.setdefault(Path(directory).resolve(), []).append(process)
     return found
 
 

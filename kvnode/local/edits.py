@@ -18,6 +18,7 @@ def of_stores(before: Config, after: Config, confirmed: Config | None = None) ->
     if confirmed is not None:
         made = set(differences(was, store_tables.to_tables(confirmed.stores)))
         changes = [change for change in changes if change in made]
+    # For each change that gets a line: the number of further stores that share it.
     others: dict[Change, int] = {change: 0 for change in changes if change.store == DEFAULT_STORE}
     for change in (change for change in changes if change.store != DEFAULT_STORE):
         if (shared := change._replace(store=DEFAULT_STORE)) in others:

@@ -43,7 +43,7 @@ class Network:
     """
 
     def __init__(self, config: Config) -> None:
-        self._check(len(config.nodes))
+        self._check_size(len(config.nodes))
         self._file = config.data_dir / PEERS_FILE
         self._targets = {node.id: (node.host, node.port) for node in config.nodes}
         self._accounts = AccountCheck.for_this_system() if config.security.clients == "local" else None
@@ -55,20 +55,20 @@ class Network:
 
     async def __aenter__(self) -> Network:
         self._tasks = await self._stack.enter_async_context(asyncio.TaskGroup())
-        await self._complete()
+        await self._start_missing_proxies()
         return self
 
     async def add(self, name: str, target: tuple[str, int]) -> None:
         """Create proxies for a joining node that listens at `target`. Raises LocalError if there are too many nodes."""
-        self._check(len({*self._targets, name}))
+        self._check_size(len({*self._targets, name}))
         self._targets[name] = target
         for (_, other), proxy in self._proxies.items():
             if other == name:
                 proxy.target = target
         self.links = {pair: self.links.get(pair) or NetworkPath(self._rng) for pair in permutations(self._targets, 2)}
-        await self._complete()
+        await self._start_missing_proxies()
 
-    async def _complete(self) -> None:
+    async def _start_missing_proxies(self) -> None:
         """Start a proxy for each pair of nodes that lacks one, and rewrite the file that lists the proxy addresses."""
         for (source, target), link in self.links.items():
             if (source, target) not in self._proxies:
@@ -81,7 +81,7 @@ class Network:
         files.replace(self._file, json.dumps(peers).encode())
 
     @staticmethod
-    def _check(count: int) -> None:
+    def _check_size(count: int) -> None:
         if count > NODES_MAX:
             raise LocalError(f"{count} nodes are too many for --proxied; the maximum is {NODES_MAX}")
 
@@ -94,9 +94,8 @@ class Network:
 
     def variables(self) -> dict[str, str]:
         """Return the environment variable that tells nodes where to find the file of proxy addresses."""
-        from kvnode.server.process.process import (
-            PEERS_VARIABLE,  # Imported lazily because it loads the storage engine.
-        )
+        # Imported lazily because it loads the storage engine.
+        from kvnode.server.process.process import PEERS_VARIABLE
 
         return {PEERS_VARIABLE: str(self._file)}
 
@@ -129,7 +128,9 @@ class Network:
                     link.set(replace(link.condition, is_cut=pair in pairs))
             case "slow":
                 slow = Condition(
-                    False, request["delay_ms"] / 1e3, request["jitter_ms"] / 1e3, int(request["bytes_per_s"])
+                    delay_s=request["delay_ms"] / 1e3,
+                    jitter_s=request["jitter_ms"] / 1e3,
+                    bytes_per_s=int(request["bytes_per_s"]),
                 )
                 for pair, link in self.links.items():
                     link.set(replace(slow if pair in pairs else CLEAR, is_cut=link.condition.is_cut))

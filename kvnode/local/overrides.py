@@ -13,16 +13,16 @@ from kvclient.wire.stores import MAJORITY
 from kvnode.config import DEFAULT_STORE, Config
 from kvnode.local.replication import Replication
 
+_MAJORITY_NUMBER = 0
+"""Stands for "majority" in `Overrides.quorums`, which the state file holds as numbers."""
+
 
 @dataclass(frozen=True, slots=True)
 class Overrides:
     """The requests that take precedence over the cluster file. The supervisor keeps them in its state file."""
 
     quorums: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """For each of `--replicas`, `-w` and `-r` that was given: the file's value at the start, and the option's.
-
-    A 0 stands for "majority".
-    """
+    """For each of `--replicas`, `-w` and `-r` that was given: the file's value at the start, and the option's."""
     stores: tuple[str, ...] = ()
     """The stores of `--store`."""
     nodes: tuple[str, ...] = ()
@@ -38,13 +38,15 @@ class Overrides:
         """Return the options for N, W and R that differ from `file`, and that no edit of it has superseded."""
         default = file.stores[DEFAULT_STORE]
         lasting: dict[str, Any] = {}
-        for key, (was, given) in sorted(self.quorums.items(), reverse=True):  # `w` comes before `r`
-            is_unedited = _as_number(getattr(default, key)) == was
+        for key, (in_file, given) in sorted(self.quorums.items(), reverse=True):  # `w` comes before `r`
+            is_unedited = _as_number(getattr(default, key)) == in_file
             if key == "r" and default.w != MAJORITY:
                 # A number for `w` changes the default of `r`, which is no edit of it, and rules out "majority".
-                is_unedited = (is_unedited or (was, default.r) == (0, 1)) and bool(given or "w" in lasting)
-            if is_unedited and given != was:
-                lasting[key] = given or MAJORITY
+                has_new_default = in_file == _MAJORITY_NUMBER and default.r == 1
+                is_possible = given != _MAJORITY_NUMBER or "w" in lasting
+                is_unedited = (is_unedited or has_new_default) and is_possible
+            if is_unedited and given != in_file:
+                lasting[key] = MAJORITY if given == _MAJORITY_NUMBER else given
         return Replication(**lasting)
 
     def applied_to(self, file: Config, running: Config) -> Config:
@@ -98,14 +100,10 @@ NO_OVERRIDES = Overrides()
 def of_options(file: Config, resized: Config | None, replication: Replication, stores: tuple[str, ...]) -> Overrides:
     """Return the requests in the options of `kvnode up`. With `--nodes`, `resized` is the cluster that starts."""
     default = file.stores[DEFAULT_STORE]
-    return Overrides(
-        quorums={
-            key: (_as_number(getattr(default, key)), _as_number(given)) for key, given in replication.given.items()
-        },
-        stores=stores,
-        data_dir=str(file.data_dir.resolve()),
-    ).with_nodes({node.id for node in file.nodes} ^ {node.id for node in (resized or file).nodes})
+    quorums = {key: (_as_number(getattr(default, key)), _as_number(given)) for key, given in replication.given.items()}
+    added_or_removed = {node.id for node in file.nodes} ^ {node.id for node in (resized or file).nodes}
+    return Overrides(quorums, stores, data_dir=str(file.data_dir.resolve())).with_nodes(added_or_removed)
 
 
 def _as_number(size: int | str) -> int:
-    return size if isinstance(size, int) else 0
+    return size if isinstance(size, int) else _MAJORITY_NUMBER

@@ -9,7 +9,7 @@ The configuration comes from the first of these sources that exists:
 5. A default of three nodes on ports 7401 to 7403.
 
 Once nodes have served, their stored ring defines the membership (`server.process.ring_snapshot`). Planning writes no
-data to the data directory.
+data to the data directory. The second half of this module finds free ports, and checks that a plan can start.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import shlex
 import socket
 import tempfile
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -32,8 +32,8 @@ from typing import Any
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode.config import Config, GatewayConfig, NodeConfig, StoreConfig
-from kvnode.local import discovery, saved_config, statefile
+from kvnode.config import Config, GatewayConfig, NodeConfig
+from kvnode.local import discovery, saved_config, statefile, stored_ring
 from kvnode.local.replication import AS_CONFIGURED, Replication
 from kvnode.local.statefile import CONFIG_FILE, LOGS, LocalError
 from kvnode.util import files
@@ -77,8 +77,8 @@ def make(
     Raises ConfigError, LocalError or StorageError with a message for the user.
     """
     source = find_source(file, data_dir)
-    enough = max(NODES_DEFAULT, replication.replicas or 0)
-    size = max(enough, cores()) if nodes == AUTO else nodes or enough
+    nodes_min = max(NODES_DEFAULT, replication.replicas or 0)
+    size = max(nodes_min, cores()) if nodes == AUTO else nodes or nodes_min
     config = _as_written(source, size, data_dir, stores)
     before = _started_with(config.data_dir)
     if before and before.cluster_name != config.cluster_name:
@@ -88,7 +88,7 @@ def make(
         )
     # Once a node has served, the data is placed by the stored ring, which neither file nor options may change (R27).
     if (served := _from_saved_ring(config, before, source, nodes, replication)) is not None:
-        return _with_stored_types(served, before)
+        return stored_ring.with_stored_types(served, before)
     if nodes == AUTO:
         nodes = len(before.nodes) if before else max(size, len(config.nodes))
     if nodes is not None:
@@ -120,13 +120,10 @@ def with_new_defaults(directory: Path, copy: Config) -> Config:
         # Options are recorded only for a start with a file, so this also shows that the file at `origin` was used.
         if (state := statefile.load(directory)) and state.overrides.data_dir:
             requested = configuration.load(state.origin)
-            kept = {
-                key: getattr(copy.stores[configuration.DEFAULT_STORE], key)
-                for key in ("w", "r")
-                if key in state.overrides.quorums
-            }
-            stores = {name: replace(store, **kept) for name, store in requested.stores.items()}
-            requested = replace(requested, stores=stores)  # the copy has the W and R of the options
+            saved_default = copy.stores[configuration.DEFAULT_STORE]
+            from_options = {key: getattr(saved_default, key) for key in ("w", "r") if key in state.overrides.quorums}
+            stores = {name: replace(store, **from_options) for name, store in requested.stores.items()}
+            requested = replace(requested, stores=stores)
     return saved_config.with_new_defaults(directory / CONFIG_FILE, copy, requested)
 
 
@@ -151,8 +148,24 @@ def last_served(directory: Path) -> Config | None:
         return None
     from kvnode.server.process import ring_snapshot
 
-    note = ring_snapshot.latest_snapshot(directory, before.cluster_name, before)
-    return None if note is None else with_ring(before, note)
+    snapshot = ring_snapshot.latest_snapshot(directory, before.cluster_name, before)
+    return None if snapshot is None else stored_ring.with_ring(before, snapshot)
+
+
+def _started_with(directory: Path) -> Config | None:
+    """Return the configuration that `kvnode up` last started in the data directory, or None if there is none.
+
+    Raises LocalError if it is unreadable.
+    """
+    path = directory / CONFIG_FILE
+    if not path.exists():
+        return None
+    try:
+        return saved_config.load(path)
+    except ConfigError as error:
+        raise LocalError(
+            f"cannot read the configuration saved by an earlier `kvnode up`: {error}; {_REPLACE_COPY}"
+        ) from error
 
 
 def _from_saved_ring(
@@ -168,16 +181,16 @@ def _from_saved_ring(
     from kvnode.server.cluster.view import ring_record
     from kvnode.server.process import ring_snapshot
 
-    note = ring_snapshot.latest_snapshot(config.data_dir, config.cluster_name, before)
-    if note is None:
+    snapshot = ring_snapshot.latest_snapshot(config.data_dir, config.cluster_name, before)
+    if snapshot is None:
         return None
-    stored = with_ring(config, note, before.nodes if before else ())
+    stored = stored_ring.with_ring(config, snapshot, before.nodes if before else ())
     _check_options(stored, nodes, replication)
     # `--nodes` matches the stored ring, as just checked, so the file's own list of nodes makes no difference then.
     requested = replication.applied_to(config if nodes is None else replace(config, nodes=stored.nodes))
-    difference = ring_snapshot.parse_ring(note).difference(ring_record(requested))
+    difference = ring_snapshot.parse_ring(snapshot).difference(ring_record(requested))
     if difference:
-        stored = _with_last_w_and_r(stored, before, source)
+        stored = stored_ring.with_last_w_and_r(stored, before, source)
     if replication.w or replication.r:  # the options may change W and R, but not N
         stored = checked(replace(replication, replicas=None).applied_to(stored))
     if difference and source:
@@ -187,20 +200,6 @@ def _from_saved_ring(
             f". {_WRITE_OWN_FILE}" if saved_config.is_saved_copy(source) else "",
         )
     return stored
-
-
-def _with_last_w_and_r(stored: Config, before: Config | None, source: Path | None) -> Config:
-    """Return `stored` with the W and R that the cluster last used."""
-    from kvnode.server.process import stored_settings
-
-    # `before` was read from the saved copy. If that is also the file that differs, only the nodes know the old values.
-    is_copy_intact = source is not None and not saved_config.is_saved_copy(source)
-    last = before.stores if before and is_copy_intact else stored_settings.last_used(stored)
-    if before and last:  # a W or R of 1 may only be the former default (R257)
-        last = saved_config.with_new_defaults(
-            stored.data_dir / CONFIG_FILE, replace(before, stores=last), stored
-        ).stores
-    return replace(stored, stores=with_w_and_r_of(last or stored.stores, stored.stores))
 
 
 def _check_options(stored: Config, nodes: int | None, replication: Replication) -> None:
@@ -219,49 +218,6 @@ def _check_options(stored: Config, nodes: int | None, replication: Replication) 
         )
 
 
-def with_w_and_r_of(last: Mapping[str, StoreConfig], stores: Mapping[str, StoreConfig]) -> dict[str, StoreConfig]:
-    """Return a copy of `stores` in which each store's W and R are taken from `last`."""
-    kept = {}
-    for name, store in stores.items():
-        old = last.get(name, last[configuration.DEFAULT_STORE])
-        kept[name] = replace(store, w=old.w, r=old.r).with_quorums(store.replicas, store.q1, store.q2)
-    return kept
-
-
-def _with_stored_types(config: Config, before: Config | None) -> Config:
-    """Return `config`, adjusted so that stores with plain values do not become CRDT stores."""
-    from kvnode.server.process import stored_settings
-
-    return (
-        config if statefile.is_supervised(config.data_dir) else stored_settings.keep_value_stores_of_all(config, before)
-    )
-
-
-def with_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig, ...] = ()) -> Config:
-    """Return a copy of `config` whose nodes, partitions and replica counts come from a saved ring.
-
-    `note` is a snapshot of the ring that a node has saved. `before` lists the nodes of the previous configuration. It
-    supplies the settings of any node that is in the ring but not in `config`.
-    """
-    known = {node.id: node for node in (*before, *config.nodes)}
-    nodes = []
-    for noted in note["nodes"]:
-        name = noted["name"]
-        node = known.get(name) or NodeConfig(name, *noted["address"])
-        nodes.append(replace(node, zone=noted["zone"], weight=noted["weight"]))
-    stores = {}
-    for name, store in config.stores.items():
-        sizes = note["stores"].get(name) or note["stores"][configuration.DEFAULT_STORE]
-        stores[name] = store.with_quorums(**sizes)
-    return replace(config, nodes=tuple(nodes), partitions=note["partitions"], stores=stores)
-
-
-def with_quorums_of(config: Config, stores: Mapping[str, StoreConfig]) -> dict[str, StoreConfig]:
-    """Return a copy of `stores` in which each store's replica count and quorum sizes are taken from `config`."""
-    sizes = {name: config.stores.get(name, config.stores[configuration.DEFAULT_STORE]) for name in stores}
-    return {name: stores[name].with_quorums(each.replicas, each.q1, each.q2) for name, each in sizes.items()}
-
-
 def find_source(file: Path | None, data_dir: Path | None) -> Path | None:
     """Return the cluster file that `kvnode up` uses with these options, or None if there is none.
 
@@ -269,13 +225,13 @@ def find_source(file: Path | None, data_dir: Path | None) -> Path | None:
     """
     if file is not None:
         return file
-    before = (data_dir / CONFIG_FILE) if data_dir is not None else None
-    candidates = (before, DEFAULT_CONFIG, None if data_dir else DEFAULT_DATA_DIR / CONFIG_FILE)
-    found = next((path for path in candidates if path is not None and path.exists()), None)
+    saved = None if data_dir is None else data_dir / CONFIG_FILE
+    candidates = (DEFAULT_CONFIG, DEFAULT_DATA_DIR / CONFIG_FILE) if saved is None else (saved, DEFAULT_CONFIG)
+    found = next((path for path in candidates if path.exists()), None)
     if found is None:
         return None
     check_file_owner(found)
-    if found == before and _is_superseded(found):
+    if found == saved and _is_superseded(found):
         check_file_owner(DEFAULT_CONFIG)
         return DEFAULT_CONFIG
     return found
@@ -369,6 +325,9 @@ def retire_directory(directory: Path) -> Path | None:
     return directory.rename(directory.with_name(name))
 
 
+# -- free ports
+
+
 def on_free_ports(config: Config) -> Config:
     """Return `config` with every node and the gateway moved to currently unused ports on 127.0.0.1."""
     http_port, grpc_port, *ports = free_ports(len(config.nodes) + 2)
@@ -454,20 +413,7 @@ def claim_metrics_port(config: Config, host: str) -> socket.socket:
     raise LocalError(f"no free metrics port at or above {first}; lower [metrics] port")
 
 
-def _started_with(directory: Path) -> Config | None:
-    """Return the configuration that `kvnode up` last started in the data directory, or None if there is none.
-
-    Raises LocalError if it is unreadable.
-    """
-    path = directory / CONFIG_FILE
-    if not path.exists():
-        return None
-    try:
-        return saved_config.load(path)
-    except ConfigError as error:
-        raise LocalError(
-            f"cannot read the configuration saved by an earlier `kvnode up`: {error}; {_REPLACE_COPY}"
-        ) from error
+# -- checks before a start
 
 
 def check_addresses(config: Config, *, with_gateway: bool = False) -> None:

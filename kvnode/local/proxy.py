@@ -75,7 +75,10 @@ class NetworkPath:
         """Change the link's condition, and deliver any buffered data that the new condition allows."""
         has_changed = condition != self.condition
         self.condition = condition
-        (self.uncut.clear if condition.is_cut else self.uncut.set)()
+        if condition.is_cut:
+            self.uncut.clear()
+        else:
+            self.uncut.set()
         for stream in tuple(self.streams):
             if has_changed:
                 stream.reschedule()
@@ -95,6 +98,7 @@ class Stream:
         self._sink = sink
         self._loop = asyncio.get_running_loop()
         self._buffer: deque[tuple[float, bytes]] = deque()
+        """The pieces that wait, each with the time at which it is due."""
         self.buffered_bytes = 0
         self._last_due_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -110,9 +114,10 @@ class Stream:
             self._deliver(data)
             return
         due_s = max(self._loop.time() + self._link.delay_s(), self._last_due_s)
-        step = max(1, int(condition.bytes_per_s * THROTTLE_INTERVAL_S)) if condition.bytes_per_s else len(data) or 1
-        for at in range(0, len(data) or 1, step):
-            piece = data[at : at + step]
+        size = len(data) or 1  # the end of the stream is a piece too
+        piece_bytes = max(1, int(condition.bytes_per_s * THROTTLE_INTERVAL_S)) if condition.bytes_per_s else size
+        for at in range(0, size, piece_bytes):
+            piece = data[at : at + piece_bytes]
             self._buffer.append((due_s, piece))
             if condition.bytes_per_s:
                 due_s += len(piece) / condition.bytes_per_s
@@ -255,7 +260,10 @@ class End(asyncio.Protocol):
         if enabled is self._is_reading or not self.is_connected or self._transport.is_closing():
             return
         self._is_reading = enabled
-        (self._transport.resume_reading if enabled else self._transport.pause_reading)()
+        if enabled:
+            self._transport.resume_reading()
+        else:
+            self._transport.pause_reading()
 
     def reset(self) -> None:
         """Abort the connection with a TCP reset."""

@@ -43,7 +43,8 @@ def with_new_defaults(path: Path, copy: Config, requested: Config) -> Config:
     text = read_text(path)
     if text.startswith(_HEADING):
         return copy
-    if not text.startswith("#"):
+    is_before_0_13 = not text.startswith("#")
+    if is_before_0_13:
         outdated = [name for name, former in _FORMER_LIMITS.items() if getattr(copy.limits, name) == former]
         limits = replace(copy.limits, **{name: getattr(requested.limits, name) for name in outdated})
         copy = replace(_with_majority("w", copy, requested), limits=limits)

@@ -142,9 +142,9 @@ def _stream(path: Path) -> Iterator[IO[bytes]]:
 
 
 @contextmanager
-def _replacing(path: Path, command: str, tag: str) -> Iterator[IO[bytes]]:
+def _replacing(path: Path, command: str, resumable_as: str) -> Iterator[IO[bytes]]:
     _refuse_continuous_backup(path, command)
-    draft = partial_path(path, tag)
+    draft = partial_path(path, resumable_as)
     with files.open_own(draft) as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -154,7 +154,7 @@ def _replacing(path: Path, command: str, tag: str) -> Iterator[IO[bytes]]:
         except (BlockingIOError, FileNotFoundError) as error:
             raise ConfigError(f"another {command} is writing {path}; wait for it or choose another file") from error
         try:
-            if not tag:
+            if not resumable_as:
                 file.truncate(0)
             yield file
             file.flush()
@@ -162,7 +162,7 @@ def _replacing(path: Path, command: str, tag: str) -> Iterator[IO[bytes]]:
             _refuse_continuous_backup(path, command)  # a follower may have started meanwhile
             draft.replace(path)
         except BaseException:
-            if not tag:
+            if not resumable_as:
                 draft.unlink(missing_ok=True)
             raise
     files.sync_folder(path.parent)

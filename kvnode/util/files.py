@@ -137,7 +137,7 @@ def sync_ancestors(path: Path) -> None:
 def make_private(path: Path) -> None:
     """Create a directory that only its owner can access, or restrict an existing one. Raises OSError."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    _narrow(path)
+    _restrict_to_owner(path)
 
 
 def hide_from_git(directory: Path, pattern: str) -> None:
@@ -158,10 +158,10 @@ def narrow(path: Path, ours: Container[str]) -> None:
     The condition protects directories that have other uses, such as /tmp or a home directory.
     """
     if all(name.removesuffix(".new") in ours for name in os.listdir(path)):
-        _narrow(path)
+        _restrict_to_owner(path)
 
 
-def _narrow(path: Path) -> None:
+def _restrict_to_owner(path: Path) -> None:
     mode = path.stat().st_mode
     if not mode & UMASK or mode & stat.S_ISVTX:
         return
@@ -200,8 +200,9 @@ def read_key(path: Path) -> bytes:
     As in PostgreSQL, a key owned by root may be group-readable, because Kubernetes can mount secrets in no other way.
     """
     found = path.stat()
-    is_root_owned = found.st_uid == _ROOT != os.geteuid()
-    if found.st_mode & UMASK & ~(stat.S_IRGRP if is_root_owned else 0):
+    is_root_owned = found.st_uid == _ROOT and os.geteuid() != _ROOT
+    forbidden_bits = UMASK & ~stat.S_IRGRP if is_root_owned else UMASK
+    if found.st_mode & forbidden_bits:
         remedy = f"chgrp {os.getegid()} and chmod 640" if is_root_owned else "chmod 600"
         raise ConfigError(f"other users can read the private key {path} and impersonate its owner; run {remedy} {path}")
     return read_bytes(path)

@@ -46,10 +46,8 @@ class _Text(logging.Formatter):
         if hasattr(record, "audit"):
             return json.dumps({"time": _time(record), "node": self.name, **record.audit})
         line = f"{_time(record)} {record.levelname:<7} {self.name} {sanitize_line(record.getMessage())}"
-        trace = _trace(self, record)
-        return (line if self.is_kept else self._wrap(line)) + "".join(
-            f"\n  {part}" for part in sanitize(trace).splitlines()
-        )
+        trace = "".join(f"\n  {part}" for part in sanitize(_trace(self, record)).splitlines())
+        return (line if self.is_kept else self._wrap(line)) + trace
 
 
 class _Json(_Text):
