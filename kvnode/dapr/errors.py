@@ -284,14 +284,15 @@ def combine_failures[Result](
     outcomes = {error.outcome for _, error in failures}
     is_untouched = len(failures) == len(results) and outcomes == {"not applied"}
     outcome: Outcome = "unknown" if "unknown" in outcomes else "not applied"
-    named = "; ".join(f"{key:.80}: {error.detail}" for key, error in failures[:FAILURES_LISTED_MAX])
-    more = f"; and {len(failures) - FAILURES_LISTED_MAX} more" if len(failures) > FAILURES_LISTED_MAX else ""
+    detail = "; ".join(f"{key:.80}: {error.detail}" for key, error in failures[:FAILURES_LISTED_MAX])
+    if len(failures) > FAILURES_LISTED_MAX:
+        detail += f"; and {len(failures) - FAILURES_LISTED_MAX} more"
     return StateError(
         kind,
-        _message(kind, call, store, failures[0][0], named + more),
+        _message(kind, call, store, failures[0][0], detail),
         call=call,
         store=store,
-        detail=named + more,
+        detail=detail,
         outcome="partial" if len(failures) < len(results) else outcome,
         # A retry repeats the whole call, so suggest one only if no item can have been applied.
         retry_after_s=max(error.retry_after_s for _, error in failures) if is_untouched else 0,

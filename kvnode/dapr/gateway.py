@@ -86,12 +86,12 @@ async def serve(
     document = partial(openapi.document, served, has_token=bool(settings.token))
     admission = Admission(settings.bounds)
     dashboard = Dashboard(settings, console, admission) if console else None
-    api = Api(settings, gateway_metadata, stop, pages.make_app(document, NO_ROUTE, dashboard), admission)
-    calls = Runtime(gateway_metadata, stop)
+    http_api = Api(settings, gateway_metadata, stop, pages.make_app(document, NO_ROUTE, dashboard), admission)
+    grpc_api = Runtime(gateway_metadata, stop)
     async with (
         contextlib.AsyncExitStack() as cleanup,
-        serving_http(api, settings, admission, certificate, stopped) as (http, http_address),
-        serving(calls, settings, admission, certificate) as grpc_address,
+        serving_http(http_api, settings, admission, certificate, stopped) as (http, http_address),
+        serving(grpc_api, settings, admission, certificate) as grpc_address,
     ):
         kv = await connect_with_retry(settings.seeds, settings.cluster, stopped)
         if kv is not None:
@@ -99,12 +99,12 @@ async def serve(
             cleanup.push_async_callback(kv.close)
             served.follow(kv)
             states = States(kv, settings)
-            api.begin(states, QuorumHealth(kv, lambda: (store.store for store in served.values())))
-            calls.begin(states)
+            http_api.begin(states, QuorumHealth(kv, lambda: (store.store for store in served.values())))
+            grpc_api.begin(states)
             announce(http_address, grpc_address)
             async with dashboard.watching(kv) if dashboard else contextlib.nullcontext():
                 await stopped.wait()
             _log.info("draining")
-            api.end()
-            calls.end()
+            http_api.end()
+            grpc_api.end()
         http.should_exit = True  # Drain HTTP concurrently with gRPC instead of after it.

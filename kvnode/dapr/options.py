@@ -61,6 +61,7 @@ class Save(NamedTuple):
     A number is added to the stored integer. A list holds elements to add to the stored set, or to remove from it.
     """
     least: int | None = None
+    """The lowest sum that an add may result in. `most` is the highest."""
     removes: bool = False
     """Whether the elements in `amount` are to be removed from the stored set, rather than added to it."""
     most: int | None = None
@@ -149,31 +150,34 @@ def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
     is that programs also use the metadata name `operation` for their own purposes. A near miss such as "incr" is
     refused, though, if the value looks like its operand.
     """
-    value = metadata.get("operation", "")
-    least = metadata.get("least", "")
-    if value and value != "add" and _INTEGER.fullmatch(least):
-        raise errors.malformed(f"metadata.operation must be 'add' if metadata.least is set, not {value!r:.80}")
-    if not value:
+    operation = metadata.get("operation", "")
+    if not operation:
         return save
-    amount = save.value if isinstance(save.value, str) else save.value.decode(errors="replace")
-    if value not in ("add", "remove"):
-        _refuse_misspelled(value, amount)
+    if operation != "add" and _INTEGER.fullmatch(metadata.get("least", "")):
+        raise errors.malformed(f"metadata.operation must be 'add' if metadata.least is set, not {operation!r:.80}")
+    operand = save.value if isinstance(save.value, str) else save.value.decode(errors="replace")
+    if operation not in ("add", "remove"):
+        _refuse_misspelled(operation, operand)
         return save
-    if amount.lstrip().startswith("{"):
+    if operand.lstrip().startswith("{"):
         return save
     if save.etag or save.concurrency == "first-write":
         raise errors.malformed("an add or remove cannot use an ETag or first-write: use metadata.min to bound a sum")
-    if value == "remove" or amount.lstrip().startswith("["):
-        for name in BOUNDS:
-            if _INTEGER.fullmatch(metadata.get(name, "")):
-                raise errors.malformed(f"metadata.{name} bounds a sum, and has no effect on a list or set: remove it")
-        return save._replace(amount=_elements(amount), removes=value == "remove")
+    if operation == "remove" or operand.lstrip().startswith("["):
+        _refuse_bounds(metadata)
+        return save._replace(amount=_elements(operand), removes=operation == "remove")
     bounds = {name: _integer(f"metadata.{name}", metadata[name]) for name in BOUNDS if metadata.get(name)}
     most = bounds.pop("max", None)
-    minimum = max(bounds.values(), default=None)
-    if minimum is not None and most is not None and minimum > most:
-        raise errors.malformed(f"the min of an add ({minimum}) must not be greater than its max ({most})")
-    return save._replace(amount=_integer("value", amount), least=minimum, most=most)
+    least = max(bounds.values(), default=None)  # the stricter of `least` and `min`
+    if least is not None and most is not None and least > most:
+        raise errors.malformed(f"the min of an add ({least}) must not be greater than its max ({most})")
+    return save._replace(amount=_integer("value", operand), least=least, most=most)
+
+
+def _refuse_bounds(metadata: Mapping[str, str]) -> None:
+    for name in BOUNDS:
+        if _INTEGER.fullmatch(metadata.get(name, "")):
+            raise errors.malformed(f"metadata.{name} bounds a sum, and has no effect on a list or set: remove it")
 
 
 def _refuse_misspelled(operation: str, value: str) -> None:

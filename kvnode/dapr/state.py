@@ -129,8 +129,8 @@ class StateStore:
         self._prefix = settings.key_prefix
         self._has_prefixed_keys = has_prefixed_keys
         self._returns_siblings = False
-        self._ends_at_s: float | None = None
-        self._begins_until_s: float | None = None
+        self._deadline_s: float | None = None
+        self._last_start_s: float | None = None
 
     def _open_store(self, session: kvclient.Session) -> kvclient.Store:
         settings = self.settings
@@ -191,7 +191,7 @@ class StateStore:
         if timeout_s is None:
             return self
         limited = copy.copy(self)
-        limited._ends_at_s = asyncio.get_running_loop().time() + timeout_s
+        limited._deadline_s = asyncio.get_running_loop().time() + timeout_s
         return limited
 
     def left_s(self) -> float | None:
@@ -199,11 +199,11 @@ class StateStore:
 
         Raises kvclient.DeadlineExceeded if the deadline or the time limit of a bulk call has passed.
         """
-        if self._ends_at_s is None:
-            if self._begins_until_s is not None and asyncio.get_running_loop().time() >= self._begins_until_s:
+        if self._deadline_s is None:
+            if self._last_start_s is not None and asyncio.get_running_loop().time() >= self._last_start_s:
                 raise kvclient.DeadlineExceeded(f"the bulk call exceeded {BULK_S_MAX:g} s before this item was started")
             return None
-        left_s = self._ends_at_s - asyncio.get_running_loop().time()
+        left_s = self._deadline_s - asyncio.get_running_loop().time()
         if left_s <= 0:
             raise kvclient.DeadlineExceeded("the deadline passed before the operation started; nothing was sent")
         return min(left_s, self._store.timeout_max)
@@ -214,7 +214,7 @@ class StateStore:
         self, key: str, consistency: Consistency | None = None, max_age_s: float | None = None
     ) -> Entry | None:
         """Return the current entry of `key`, or None if the key is missing, deleted or expired."""
-        name = self._name(key)
+        name = self._cluster_key(key)
         try:
             item = await self._store.get(name, consistency=consistency, timeout=self.left_s(), max_age=max_age_s)
             return None if item is None else self._entry(item)
@@ -235,27 +235,26 @@ class StateStore:
         can abort the whole call by raising StateError.
         """
         check_count(len(keys))
-        names = {key: self._name(key) for key in keys}
-        limited = self._limited()
-        read = _ResponseSize(reserve)
+        names = {key: self._cluster_key(key) for key in keys}
+        limited = self._with_bulk_time_limit()
+        read_size = _ResponseSize(reserve)
 
         async def one(key: str) -> Entry | None:
-            read.add(0)
+            read_size.add(0)  # raises if the limit is already reached, so that no further value is fetched
             item = await self._store.get(names[key], consistency=consistency, timeout=limited.left_s())
             if item is None:
                 return None
             entry = self._entry(item)
-            read.add(len(entry.data))
+            read_size.add(len(entry.data))
             return entry
 
         in_flight_max = parallelism if parallelism > 0 else IN_FLIGHT_MAX
         found = await each(names, one, in_flight_max)
-        read.add_duplicates(found, keys)
-        if read.rejection is not None:
-            raise read.rejection
-        response_size = (
-            _ResponseSize()
-        )  # Count again, because a key that was requested several times appears several times.
+        read_size.add_duplicates(found, keys)
+        if read_size.rejection is not None:
+            raise read_size.rejection
+        # Count again, because a key that was requested several times appears several times.
+        response_size = _ResponseSize()
         return [self._convert_error(Call.GET, key, response_size.fit(found[key])) for key in keys]
 
     async def keys(
@@ -346,7 +345,7 @@ class StateStore:
 
     async def save(self, save: Save) -> str:
         """Write one value and return its ETag."""
-        name = self._name(save.key)
+        name = self._cluster_key(save.key)
         try:
             return await self._put(name, save)
         except KvError as error:
@@ -357,9 +356,9 @@ class StateStore:
 
         It is strong in a counter store too, because callers use the sums as ids.
         """
-        name = self._name(save.key)
+        name = self._cluster_key(save.key)
         try:
-            return self._entry(await self._change(name, save._replace(consistency="strong"), amount))
+            return self._entry(await self._add_or_remove(name, save._replace(consistency="strong"), amount))
         except KvError as error:
             raise errors.failed(Call.SAVE, self.name, save.key, error) from error
 
@@ -377,14 +376,14 @@ class StateStore:
         """Write the items independently. Return each item's ETag or error (see `errors.combine_failures`)."""
         for save in saves:
             self._check_value(save)
-        limited = self._limited()
+        limited = self._with_bulk_time_limit()
         return await limited._each(Call.SAVE, saves, limited._put)
 
     async def delete(self, delete: Delete) -> None:
         """Delete one key. Deleting a missing key succeeds unless an ETag is given."""
-        name = self._name(delete.key)
+        name = self._cluster_key(delete.key)
         try:
-            await self._remove(name, delete)
+            await self._delete(name, delete)
         except KvError as error:
             raise errors.failed(Call.DELETE, self.name, delete.key, error) from error
 
@@ -394,8 +393,8 @@ class StateStore:
 
     async def delete_many(self, deletes: Sequence[Delete]) -> list[StateError | None]:
         """Delete the keys independently. Return None or the error for each (see `errors.combine_failures`)."""
-        limited = self._limited()
-        return await limited._each(Call.BULK_DELETE, deletes, limited._remove)
+        limited = self._with_bulk_time_limit()
+        return await limited._each(Call.BULK_DELETE, deletes, limited._delete)
 
     async def transact(self, operations: Sequence[Operation]) -> None:
         """Apply the operations atomically, in order for each key. An empty transaction succeeds."""
@@ -403,10 +402,10 @@ class StateStore:
             return
         if len(operations) > OPERATIONS_MAX:
             raise errors.too_many_operations(self.name, len(operations), OPERATIONS_MAX)
-        keys = {self._name(operation.key): operation.key for operation in operations}
+        keys = {self._cluster_key(operation.key): operation.key for operation in operations}
         steps: dict[str, list[kvclient.Put | kvclient.Delete | kvclient.Add]] = {name: [] for name in keys}
         for operation in operations:
-            steps[self._name(operation.key)] += _steps(operation)
+            steps[self._cluster_key(operation.key)] += _steps(operation)
         try:
             await self._store.transact(steps, timeout=self.left_s())
         except KvError as error:
@@ -427,7 +426,7 @@ class StateStore:
 
     async def _put(self, name: str, save: Save) -> str:
         if save.amount is not None:
-            return (await self._change(name, save, save.amount)).etag
+            return (await self._add_or_remove(name, save, save.amount)).etag
         item = await self._store.put(
             name,
             save.value,
@@ -439,18 +438,18 @@ class StateStore:
         )
         return item.etag
 
-    async def _change(self, name: str, save: Save, what: int | list[str]) -> kvclient.Item:
+    async def _add_or_remove(self, name: str, save: Save, operand: int | list[str]) -> kvclient.Item:
         left_s = self.left_s()
         consistency = save.consistency
-        if save.removes and isinstance(what, list):
-            return await self._store.remove(name, what, consistency=consistency, timeout=left_s)
-        if save.most is not None and isinstance(what, int):
-            return await self._store.incr(name, what, min=save.least, max=save.most, ttl=save.ttl, timeout=left_s)
+        if save.removes and isinstance(operand, list):
+            return await self._store.remove(name, operand, consistency=consistency, timeout=left_s)
+        if save.most is not None and isinstance(operand, int):
+            return await self._store.incr(name, operand, min=save.least, max=save.most, ttl=save.ttl, timeout=left_s)
         return await self._store.add(
-            name, what, least=save.least, consistency=consistency, ttl=save.ttl, timeout=left_s
+            name, operand, least=save.least, consistency=consistency, ttl=save.ttl, timeout=left_s
         )
 
-    async def _remove(self, name: str, delete: Delete) -> None:
+    async def _delete(self, name: str, delete: Delete) -> None:
         if delete.concurrency == "first-write" and not delete.etag:
             # First-write without an ETag asserts that the key does not exist, so there is nothing to delete.
             try:
@@ -471,7 +470,7 @@ class StateStore:
         self, call: Call, requests: Sequence[Request], one: Callable[[str, Request], Awaitable[Result]]
     ) -> list[Result | StateError]:
         """Call `one` for each request: in order for the same key, and concurrently for different keys."""
-        names = [self._name(request.key) for request in requests]
+        names = [self._cluster_key(request.key) for request in requests]
 
         async def numbered(number: int) -> Result:
             return await one(names[number], requests[number])
@@ -483,30 +482,29 @@ class StateStore:
 
     def _check_all(self, call: Call, requests: Sequence[Request], results: Sequence[Result | StateError]) -> None:
         """Raise a combined StateError if any item of a bulk call failed."""
-        if (
-            error := errors.combine_failures(call, self.name, [request.key for request in requests], results)
-        ) is not None:
+        error = errors.combine_failures(call, self.name, [request.key for request in requests], results)
+        if error is not None:
             raise error
 
-    def _limited(self) -> StateStore:
+    def _with_bulk_time_limit(self) -> StateStore:
         """Return a view of this store that starts no further item of a bulk call once `BULK_S_MAX` seconds have passed.
 
         The call therefore ends even if every item times out.
         """
         limited = copy.copy(self)
-        limited._begins_until_s = asyncio.get_running_loop().time() + BULK_S_MAX
+        limited._last_start_s = asyncio.get_running_loop().time() + BULK_S_MAX
         return limited
 
     def _entry(self, item: Item) -> Entry:
         expires = "" if item.expires_at is None else item.expires_at.strftime("%Y-%m-%dT%H:%M:%SZ")
         if self._returns_siblings:
-            return Entry(_array(item), True, item.etag, expires)
+            return Entry(_siblings_json(item), True, item.etag, expires)
         return Entry(item.raw, item.is_json, item.etag, expires)
 
     def _convert_error(self, call: Call, key: str, result: Result | KvError) -> Result | StateError:
         return errors.failed(call, self.name, key, result) if isinstance(result, KvError) else result
 
-    def _name(self, key: str) -> str:
+    def _cluster_key(self, key: str) -> str:
         return check_key(self.name, self._prefix, key, has_prefix=self._has_prefixed_keys)
 
 
@@ -586,15 +584,15 @@ def _steps(operation: Operation) -> Iterable[kvclient.Put | kvclient.Delete | kv
     return [kvclient.Delete(etag=etag)]
 
 
-def _array(item: Item) -> bytes:
+def _siblings_json(item: Item) -> bytes:
     """Return the concurrent values (siblings) of `item` as a JSON array, with the newest last.
 
     Binary values become base64 strings, as elsewhere in Dapr's JSON.
     """
-    return b"[" + b",".join(map(_element, item.apart())) + b"]"
+    return b"[" + b",".join(map(_sibling_json, item.apart())) + b"]"
 
 
-def _element(item: Item) -> bytes:
+def _sibling_json(item: Item) -> bytes:
     if item.is_json and is_valid_json(item.raw):
         return item.raw
     return b'"' + base64.b64encode(item.raw) + b'"'

@@ -108,7 +108,7 @@ class Instances:
             raise ConfigError(f"cannot use {directory} to save the component's instances: {error.strerror}") from error
         try:
             self._acquire_lock()
-            self._used = self._read()
+            self._properties = self._read()
         except BaseException:
             os.close(self._lock)
             raise
@@ -127,25 +127,25 @@ class Instances:
 
     def all(self) -> dict[str, DaprStore]:
         """Return the settings of every state store that a sidecar has configured, by its Dapr name."""
-        return {name: make_store(name, used) for name, used in self._used.items()}
+        return {name: make_store(name, used) for name, used in self._properties.items()}
 
     def save(self, instance: str, used: Mapping[str, str]) -> None:
         """Durably save `used` as the properties of the Dapr state store named `instance`.
 
         Raises ConfigError if the name is too long or there are too many stores, and OSError if the write fails.
         """
-        if self._used.get(instance) == used:
+        if self._properties.get(instance) == used:
             return
         if len(instance) > TEXT_CHARS_MAX:
             raise ConfigError(f"an instance's name must have at most {TEXT_CHARS_MAX} characters, not {len(instance)}")
-        if instance not in self._used and len(self._used) >= INSTANCES_MAX:
+        if instance not in self._properties and len(self._properties) >= INSTANCES_MAX:
             raise ConfigError(
                 f"the component has {INSTANCES_MAX} instances, which is the limit: stop it, remove"
                 f" {self._directory / FILE_NAME}, and restart the sidecars that are still in use"
             )
-        known = self._used | {instance: dict(used)}
+        known = self._properties | {instance: dict(used)}
         self._write(known)
-        self._used = known
+        self._properties = known
 
     def _read(self) -> dict[str, dict[str, str]]:
         path = self._directory / FILE_NAME

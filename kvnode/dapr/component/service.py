@@ -12,6 +12,7 @@ import logging
 import os
 import re
 import signal
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
@@ -184,36 +185,18 @@ class Component:
         """
         store = self._store(caller)
         options.check_count(len(request.items))
-        reads = [
-            (
-                item.key,
-                (
-                    convert.parse_consistency(item, _default_consistency(item)),
-                    item.metadata.get(SIBLINGS_NAME, "false"),
-                ),
-            )
-            for item in request.items
-        ]
+        # The items with the same options are read together.
+        numbers_by_options: dict[tuple[kvclient.Consistency | None, str], list[int]] = defaultdict(list)
+        for number, item in enumerate(request.items):
+            consistency = convert.parse_consistency(item, _default_consistency(item))
+            numbers_by_options[consistency, item.metadata.get(SIBLINGS_NAME, "false")].append(number)
         found: dict[int, Entry | StateError | None] = {}
-        for read_options in {item_options for _, item_options in reads}:
-            numbers = [number for number, (_, item_options) in enumerate(reads) if item_options == read_options]
-            keys = [reads[number][0] for number in numbers]
-            consistency, siblings = read_options
+        for (consistency, siblings), numbers in numbers_by_options.items():
+            keys = [request.items[number].key for number in numbers]
             view = store.with_siblings({SIBLINGS_NAME: siblings})
             entries = await view.get_many(keys, request.options.parallelism, consistency, caller.read_reservation.add)
             found |= zip(numbers, entries, strict=True)
-        items = []
-        for number, (key, _) in enumerate(reads):
-            entry = found[number]
-            item = components_pb2.BulkStateItem(key=key)
-            if isinstance(entry, StateError):
-                item.error = entry.message
-            elif entry is not None:
-                item.data = entry.data
-                item.etag.value = entry.etag
-                item.metadata.update(convert.make_metadata(entry))
-                item.content_type = JSON_TYPE if entry.is_json else ""
-            items.append(item)
+        items = [_bulk_item(item.key, found[number]) for number, item in enumerate(request.items)]
         return components_pb2.BulkGetResponse(items=_fit_to_limit(items))
 
     async def bulk_set(self, request: components_pb2.BulkSetRequest, caller: Caller) -> components_pb2.BulkSetResponse:
@@ -258,6 +241,18 @@ def _constant_route(response: Message) -> Route:
         return response
 
     return Route(handler)
+
+
+def _bulk_item(key: str, entry: Entry | StateError | None) -> components_pb2.BulkStateItem:
+    item = components_pb2.BulkStateItem(key=key)
+    if isinstance(entry, StateError):
+        item.error = entry.message
+    elif entry is not None:
+        item.data = entry.data
+        item.etag.value = entry.etag
+        item.metadata.update(convert.make_metadata(entry))
+        item.content_type = JSON_TYPE if entry.is_json else ""
+    return item
 
 
 def _fit_to_limit(items: list[components_pb2.BulkStateItem]) -> list[components_pb2.BulkStateItem]:

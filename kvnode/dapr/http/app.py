@@ -191,11 +191,11 @@ class Api:
         route = self._route(method, parts, headers)
         request.query = parse_query(request.scope["query_string"])
         if is_health:
-            return await self._other(method, parts, request)
+            return await self._handle_without_store(method, parts, request)
         request.call = route.call if route else None
         request.reservation.admit(0, request.call)
         if route is None:
-            return await self._other(method, parts, request)
+            return await self._handle_without_store(method, parts, request)
         if method not in _WRITES and (b"content-length" in headers or b"transfer-encoding" in headers):
             request.item = bodies.parse_lone_item(await request.body(), route.call)
         if self._states is None:
@@ -203,9 +203,8 @@ class Api:
         store = self._states.store(decode_segment(parts[2]), route.call)
         if request.query or request.item:
             options = request.options()
-            store = store.in_session(get_session_token(options.metadata, options.consistency)).with_siblings(
-                options.metadata
-            )
+            store = store.in_session(get_session_token(options.metadata, options.consistency))
+            store = store.with_siblings(options.metadata)
         current_request.begin(f"{method} /{parts[0]}/{parts[1]}", request.scope.get("client"))
         response = await route.handler(request, store, decode_segment(parts[3]) if len(parts) > 3 else "")
         token = store.session_token
@@ -343,7 +342,7 @@ class Api:
 
     # -- health, metadata and shutdown
 
-    async def _other(self, method: str, parts: list[str], request: Request) -> HttpResponse:
+    async def _handle_without_store(self, method: str, parts: list[str], request: Request) -> HttpResponse:
         if reason := _why_not_served(parts):
             return responses.plain_error_response(404, "ERR_DIRECT_INVOKE", reason)
         if parts[:1] != ["v1.0"]:
@@ -384,7 +383,8 @@ class Api:
         return NO_CONTENT
 
     async def _quorum(self) -> HttpResponse:
-        if problem := _NOT_SERVING if self._quorums is None else await self._quorums.check():
+        problem = _NOT_SERVING if self._quorums is None else await self._quorums.check()
+        if problem:
             return responses.plain_error_response(500, "ERR_HEALTH_NOT_READY", problem)
         return NO_CONTENT
 

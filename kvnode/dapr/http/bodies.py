@@ -34,6 +34,7 @@ _assigned_names = re.compile(r"""\b([\w.-]{1,40}+)[\\"' ]{0,8}[:=]""").findall
 _FILTERS = frozenset({"prefix", "match", "separator", "after", "before"})
 
 Reader = Callable[[str, int], tuple[Any, int]]
+"""Parses one JSON value at an offset of a text, and returns the value and the offset after it."""
 
 
 class StateItem(NamedTuple):
@@ -145,7 +146,7 @@ def _item(fields: dict[str, Any]) -> StateItem:
         options = {name.casefold(): option for name, option in options.items()}
         concurrency = _text(options, "concurrency")
         consistency = _text(options, "consistency")
-    _text(fields, "contenttype")
+    _text(fields, "contenttype")  # only its type is checked
     return StateItem(
         _text(fields, "key"),
         fields.get("value", _NULL),

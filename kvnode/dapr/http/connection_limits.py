@@ -116,15 +116,18 @@ class LimitedProtocol(HttpToolsProtocol):
         self._limiter = limiter
         self._connection = Connection()
         self._rejection: tuple[int, str] | None = None
+        """The status and message for which a callback of the parser has raised an exception."""
         self._deferred_rejection: tuple[int, str] | None = None
         """The status and message to send once all earlier requests have their responses. The connection then closes."""
         self._wants_upgrade = self._has_received_eof = False
         self._head_bytes = 0
+        """Bytes received while the request line and the headers are incomplete."""
         self._header_bytes = 0
+        """Bytes of the headers that the parser has completed."""
         self._is_in_head = True
         self._unread_bytes = 0
         """Response bytes that the client has not read. They count against the process's limit on buffered bytes."""
-        self._since_s: float | None = None
+        self._waiting_since_s: float | None = None
         """Event-loop time since which the gateway has been waiting for the client, or None if it is not waiting.
 
         A wait begins when the client connects, begins a request or stops reading a response.
@@ -135,20 +138,20 @@ class LimitedProtocol(HttpToolsProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Register the connection, or reject it with 503 if the connection limit is reached."""
         super().connection_made(transport)
-        self._since_s = self.loop.time()
+        self._waiting_since_s = self.loop.time()
         connections = self._limiter.connections
         if len(connections) >= self._limiter.bounds.connections_max and not self._limiter.close_idle_connection():
             self._reject(503, f"the gateway has {len(connections)} connections, which is the limit: retry later")
             return
         connections.add(self)
-        self.idle_since_s = self._since_s
+        self.idle_since_s = self._waiting_since_s
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Unregister the connection and release its buffered bytes.
 
         The socket lingers if the gateway was waiting for the client, which may then still be sending.
         """
-        was_waiting_for_client = self._since_s is not None or self._deferred_rejection is not None
+        was_waiting_for_client = self._waiting_since_s is not None or self._deferred_rejection is not None
         has_input_ended = self._has_received_eof or isinstance(exc, OSError)
         if was_waiting_for_client and not has_input_ended:
             self._limiter.lingering.add(self.transport)
@@ -197,7 +200,7 @@ class LimitedProtocol(HttpToolsProtocol):
         """Reset the header counters and start the timeout for a new request."""
         super().on_message_begin()
         self.scope[CONNECTION] = self._connection  # type: ignore[literal-required]
-        self._since_s = self.loop.time()
+        self._waiting_since_s = self.loop.time()
         self.idle_since_s = inf
         self._is_in_head = True
         self._head_bytes = 0
@@ -236,7 +239,7 @@ class LimitedProtocol(HttpToolsProtocol):
         if self._wants_upgrade:
             return
         super().on_message_complete()
-        self._since_s = None
+        self._waiting_since_s = None
         self._is_in_head = True
         self._head_bytes = 0
 
@@ -248,7 +251,7 @@ class LimitedProtocol(HttpToolsProtocol):
     def on_response_complete(self) -> None:
         """After a response, continue with the next pipelined request or send the deferred rejection."""
         super().on_response_complete()
-        if self._since_s is None and not self.pipeline and self._is_response_complete():
+        if self._waiting_since_s is None and not self.pipeline and self._is_response_complete():
             self.idle_since_s = self.loop.time()
         if (
             self._deferred_rejection is not None
@@ -263,7 +266,7 @@ class LimitedProtocol(HttpToolsProtocol):
         admission limit.
         """
         super().pause_writing()
-        self._since_s = self.loop.time()
+        self._waiting_since_s = self.loop.time()
         self._release_unread()
         self._unread_bytes = self.transport.get_write_buffer_size()
         self._limiter.admission.bytes_held += self._unread_bytes
@@ -271,7 +274,7 @@ class LimitedProtocol(HttpToolsProtocol):
     def resume_writing(self) -> None:
         """Stop the timeout and release the memory reserved for unread data, because the client is reading again."""
         super().resume_writing()
-        self._since_s = None
+        self._waiting_since_s = None
         self._release_unread()
 
     def shutdown(self) -> None:
@@ -284,7 +287,7 @@ class LimitedProtocol(HttpToolsProtocol):
 
     def close_if_slow(self, now_s: float) -> None:
         """Close the connection if the client has exceeded the timeout for sending a request or reading a response."""
-        if self._since_s is None or now_s - self._since_s <= self._limiter.bounds.request_timeout_s:
+        if self._waiting_since_s is None or now_s - self._waiting_since_s <= self._limiter.bounds.request_timeout_s:
             return
         if (
             self._is_closing()

@@ -8,13 +8,17 @@ from typing import Any, Literal, NamedTuple
 from kvclient.internal import degraded_nodes, describe_cause
 
 Statuses = Mapping[str, Any]
+Tone = Literal["good", "warn", "bad"]
+
+_TONES: dict[str, Tone] = {"serving": "good", "unreachable": "bad"}
+_NO_EPOCH = -1
 
 
 class NodeEvent(NamedTuple):
     """A change in the cluster: its Unix time, its severity and a description."""
 
     at_s: float
-    tone: Literal["good", "warn", "bad"]
+    tone: Tone
     text: str
 
 
@@ -31,17 +35,16 @@ def node_events(before: Statuses, now: Statuses, at_s: float) -> Iterator[NodeEv
         old = before.get(name, {})
         state = node["state"]
         if state != old.get("state"):
-            tone: Any = "good" if state == "serving" else "bad" if state == "unreachable" else "warn"
-            yield NodeEvent(at_s, tone, f"{name} is {state}")
+            yield NodeEvent(at_s, _TONES.get(state, "warn"), f"{name} is {state}")
         elif node.get("incarnation") != old.get("incarnation"):
             yield NodeEvent(at_s, "warn", f"{name} has restarted")
         if state == "serving" and name in degraded and degraded[name] != was_degraded.get(name):
             yield NodeEvent(at_s, "warn", f"{name} is degraded: {describe_cause(degraded[name])}")
         elif state == old.get("state") == "serving" and name in was_degraded and name not in degraded:
             yield NodeEvent(at_s, "good", f"{name} has recovered")
-    if -1 < _epoch(before) < _epoch(now):
+    if _NO_EPOCH < _epoch(before) < _epoch(now):
         yield NodeEvent(at_s, "warn", f"the ring has changed to epoch {_epoch(now)}")
 
 
 def _epoch(statuses: Statuses) -> int:
-    return max((node.get("epoch", -1) for node in statuses.values()), default=-1)
+    return max((node.get("epoch", _NO_EPOCH) for node in statuses.values()), default=_NO_EPOCH)

@@ -123,8 +123,13 @@ async def _handle_error(request: Request, error: Exception) -> Response:
         return _response(error_response(error))
     if isinstance(error, KvError) and error.outcome == "unknown":  # its own message advises a retry by operation id
         return _response(json_response(504, {"message": "too few replicas confirmed the change"}))
-    status = 403 if isinstance(error, AccessDenied) else 400 if isinstance(error, InvalidRequest) else 503
-    return _response(json_response(status, {"message": str(error)}))
+    return _response(json_response(_status_of(error), {"message": str(error)}))
+
+
+def _status_of(error: Exception) -> int:
+    if isinstance(error, AccessDenied):
+        return 403
+    return 400 if isinstance(error, InvalidRequest) else 503
 
 
 def _response(source: HttpResponse) -> Response:

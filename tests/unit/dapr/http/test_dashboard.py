@@ -10,9 +10,9 @@ import pytest
 
 from kvnode.dapr.errors import StateError
 from kvnode.dapr.http.dashboard import error_rate, latency_delta, node_p99_ms, p99_ms, visible_hot_keys, visible_usage
-from kvnode.dapr.http.key_browser import Visibility
 from kvnode.dapr.http.node_events import node_events
 from kvnode.dapr.http.request import proxy_header
+from kvnode.dapr.http.visibility import Visibility
 from kvnode.dapr.settings import DaprStore, GatewaySettings
 
 SETTINGS = GatewaySettings((), "c", {"shop": DaprStore("shop", "a", "app||"), "bare": DaprStore("bare", "b")})
