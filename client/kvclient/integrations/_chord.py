@@ -82,6 +82,7 @@ class _Record:
     run: str
     threshold: int
     claimant: str = ""
+    """The token of the worker that sends the chord's callback, once one has claimed that."""
 
 
 class Chord:
@@ -97,35 +98,33 @@ class Chord:
         self._retry = retry
         self._kv = kv
         self._name: str = bytes_to_str(backend.get_key_for_chord(group_id))
-        self._group = fit_key(bytes_to_str(backend.get_key_for_group(group_id)))
-        self._ended = fit_key(f"{self._name}.ended")
-        self._counter = fit_key(self._name)
-        self._record = fit_key(f"{self._name}.record")
+        self._group_key = fit_key(bytes_to_str(backend.get_key_for_group(group_id)))
+        self._ended_key = fit_key(f"{self._name}.ended")
+        self._counter_key = fit_key(self._name)
+        self._record_key = fit_key(f"{self._name}.record")
         self._expires_s = expires_s
         self._ttl = to_ttl(2 * self._expires_s or None)  # see `_renew`
         self._token = runtime.random_bytes(16).hex()
-        self._keys_read: list[str] = []
+        self._run_keys: list[str] = []
+        """The run's parts, receipts and other keys that the last `_gather` has found. They are renewed or deleted."""
         self._has_header = False
-        """True if the last call of `_gather` found the chord's list of tasks in a key of the chord itself.
-
-        False if the list came from Celery's saved group, where older kvclient releases keep it.
-        """
+        """Whether the last `_gather` found the run's header in its own key, and not only in Celery's saved group."""
 
     def begin(self, header: Tree) -> None:
         """Start a run of the chord, unless one is in progress."""
         tasks = header[1]
-        group = self._get(self._group)
-        item = self._get(self._record)
-        is_running = self._get(self._counter) is not None and (group is not None or item is not None)
+        group = self._get(self._group_key)
+        item = self._get(self._record_key)
+        is_running = self._get(self._counter_key) is not None and (group is not None or item is not None)
         if not is_running:
             record = _Record(self._token, len(tasks))
             surplus = sum(1 for _ in _task_ids(tasks)) - len(tasks)
             self._retry(self._kv.put, self._key(record, "header"), self._encode({"result": header}), ttl=self._ttl)
-            self._retry(self._kv.put, self._record, asdict(record), ttl=self._ttl)
-            self._retry(self._kv.put, self._counter, -surplus, ttl=self._ttl)
+            self._retry(self._kv.put, self._record_key, asdict(record), ttl=self._ttl)
+            self._retry(self._kv.put, self._counter_key, -surplus, ttl=self._ttl)
         if group is None or self._is_copy(group):
             copy = self._encode({"result": header, "is_copy": True})
-            self._put_if(self._group, copy, None if group is None else group.etag)
+            self._put_if(self._group_key, copy, None if group is None else group.etag)
 
     def add(self, result: Tree) -> bool:
         """Make the chord also wait for the tasks of `result`. Return False if the chord has ended."""
@@ -136,7 +135,7 @@ class Chord:
         # The counter must never be lowered twice for one task. So the decrement is not retried, and it precedes the
         # write from which `_complete` learns that the task is missing.
         try:
-            self._kv.incr(self._counter, -sum(1 for _ in _task_ids([result])), ttl=self._ttl)
+            self._kv.incr(self._counter_key, -sum(1 for _ in _task_ids([result])), ttl=self._ttl)
         except KvError as error:
             if not is_outage(error):
                 raise
@@ -170,15 +169,15 @@ class Chord:
             # The program's group must not look like a chord that release 0.3 has begun.
             ends = group.expires_at
             left_s = None if ends is None else max(0.0, ends.timestamp() - runtime.unix_s()) + 1.0
-            self._retry(self._kv.put, self._ended, b"", ttl=to_ttl(left_s))
-        self._retry(self._kv.delete_many, [self._record, self._counter])
-        self._retry(self._kv.delete_many, self._keys_read)
+            self._retry(self._kv.put, self._ended_key, b"", ttl=to_ttl(left_s))
+        self._retry(self._kv.delete_many, [self._record_key, self._counter_key])
+        self._retry(self._kv.delete_many, self._run_keys)
 
     def _delete_own_group(self) -> Item | None:
         """Delete the saved Celery group if the chord owns it. If the application saved the group, return its item."""
-        while (group := self._get(self._group)) is not None and self._owns(group):
+        while (group := self._get(self._group_key)) is not None and self._owns(group):
             with suppress(EtagMismatch), expecting(EtagMismatch):
-                self._retry(self._kv.delete, self._group, etag=group.etag)
+                self._retry(self._kv.delete, self._group_key, etag=group.etag)
                 return None
         return group
 
@@ -218,17 +217,17 @@ class Chord:
 
         If kvclient 0.3 began the chord, this method creates the record, because that release writes none.
         """
-        if (item := self._get(self._record)) or (group := self._get(self._group)) is None:
+        if (item := self._get(self._record_key)) or (group := self._get(self._group_key)) is None:
             return item
-        if self._is_copy(group) or self._get(self._ended):
+        if self._is_copy(group) or self._get(self._ended_key):
             return None
-        self._retry(self._kv.touch, self._group, self._ttl)  # `_renew` expects it to live as long as the record
-        return self._put_if(self._record, asdict(_Record(self._token, len(self._tasks_in(group)))))
+        self._retry(self._kv.touch, self._group_key, self._ttl)  # `_renew` expects it to live as long as the record
+        return self._put_if(self._record_key, asdict(_Record(self._token, len(self._tasks_in(group)))))
 
     def _header_tasks(self, record: _Record) -> list[Tree] | None:
         header = self._get(self._key(record, "header"))
         self._has_header = header is not None
-        header = header or self._get(self._group)
+        header = header or self._get(self._group_key)
         return None if header is None else self._tasks_in(header)
 
     def _tasks_in(self, header: Item) -> list[Tree]:
@@ -270,7 +269,7 @@ class Chord:
             with expecting(OperationRefused):
                 return self._increment(create=False)
         except OperationRefused:
-            return self._increment(create=True) if self._retry(self._kv.exists, self._group) else None
+            return self._increment(create=True) if self._retry(self._kv.exists, self._group_key) else None
 
     def _increment(self, *, create: bool) -> Item[int]:
         """Increment the chord's counter, retrying during an outage.
@@ -282,7 +281,7 @@ class Chord:
         def attempt() -> Item[int]:
             nonlocal operation_id
             try:
-                return self._kv.incr(self._counter, create=create, ttl=self._ttl, operation_id=operation_id or None)
+                return self._kv.incr(self._counter_key, create=create, ttl=self._ttl, operation_id=operation_id or None)
             except KvError as error:
                 operation_id = error.operation_id if isinstance(error, OutcomeUnknown) and error.retryable else ""
                 raise
@@ -296,10 +295,10 @@ class Chord:
         """
         if not self._expires_soon(item):
             return
-        self._retry(self._kv.touch, self._record, self._ttl)
+        self._retry(self._kv.touch, self._record_key, self._ttl)
         self._gather(_Record(**item.value))
-        group = self._get(self._group)
-        for key in (self._counter, *self._keys_read, *([self._group] if group and self._owns(group) else [])):
+        group = self._get(self._group_key)
+        for key in (self._counter_key, *self._run_keys, *([self._group_key] if group and self._owns(group) else [])):
             self._retry(self._kv.touch, key, self._ttl)
 
     def _expires_soon(self, item: Item) -> bool:
@@ -313,11 +312,11 @@ class Chord:
         claimant = record.claimant
 
         def is_settled() -> bool:
-            counter = self._get(self._counter)
+            counter = self._get(self._counter_key)
             return counter is None or counter.value < record.threshold
 
         while not _wait_until(is_settled, TAKEOVER_S):
-            item = self._get(self._record)
+            item = self._get(self._record_key)
             if item is None or item.value["run"] != record.run:
                 break
             if item.value["claimant"] == claimant:
@@ -331,13 +330,13 @@ class Chord:
         Return None if another worker is first, or if some tasks have no outcome yet. In the latter case, the count of
         finished tasks was too high, and is corrected.
         """
-        while (counter := self._get(self._counter)) is not None and counter.value >= record.threshold:
+        while (counter := self._get(self._counter_key)) is not None and counter.value >= record.threshold:
             if (gathered := self._gather(record)) is None:
                 break
             tasks, outcomes = gathered
             missing = sum(task_id not in outcomes for task_id in _task_ids(tasks))
             if missing:  # each of them has yet to count; if one does so first, this write fails and the loop repeats
-                lowered = self._put_if(self._counter, record.threshold - missing, counter.etag)
+                lowered = self._put_if(self._counter_key, record.threshold - missing, counter.etag)
                 if lowered is None or lowered.value < record.threshold:
                     break
             else:
@@ -364,7 +363,7 @@ class Chord:
             outcomes |= self._stored_outcomes(set(keys.values()) - outcomes.keys())
             before, added = added, self._added(record)
             if before.keys() == added.keys():  # otherwise a task has added another and ended during the reads
-                self._keys_read = [*parts, *receipts, *added, self._key(record, "added"), self._key(record, "header")]
+                self._run_keys = [*parts, *receipts, *added, self._key(record, "added"), self._key(record, "header")]
                 return tasks, outcomes
 
     def _added(self, record: _Record) -> dict[str, Item]:
@@ -394,9 +393,9 @@ class Chord:
     def _claim(self, record: _Record) -> bool:
         """Try by compare-and-swap to become the worker that sends the chord's callback. Return True on success."""
         claimed = asdict(replace(record, claimant=self._token))
-        item = self._get(self._record)
+        item = self._get(self._record_key)
         while item is not None and item.value == asdict(record):  # a renewal changes only the ETag
-            item = self._put_if(self._record, claimed, item.etag)
+            item = self._put_if(self._record_key, claimed, item.etag)
         return item is not None and item.value == claimed
 
 

@@ -1,4 +1,4 @@
-"""Python objects in a store, for the caches of Django and cachelib."""
+"""What the caches of Django and cachelib share: the conversion of Python objects, and the calls that store them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Codec:
     allow_pickle: bool
     """Whether the codec may read old pickled values, and may pickle objects that the serializer rejects."""
     replaces_pickle: bool
-    """True if kvclient 0.3 would use pickle for this cache, ignoring the configured serializer.
+    """Whether the serializer comes from Django's option, or from a subclass of cachelib's cache, in place of pickle.
 
     Releases up to 0.12 stored the serializer's output of such a cache as a JSON value whenever it was valid JSON, so
     `decode` passes JSON values to the serializer too.

@@ -69,7 +69,8 @@ class KvnodeBackend(KeyValueStoreBackend):
         transport = self.app.conf.get("result_backend_transport_options") or {}
         policy = transport.get("retry_policy") or {}
         unknown = [str(name) for name in transport if name not in TRANSPORT_OPTIONS]
-        if unknown := unknown + [f"retry_policy[{name!r}]" for name in policy if name not in RETRY_OPTIONS]:
+        unknown += [f"retry_policy[{name!r}]" for name in policy if name not in RETRY_OPTIONS]
+        if unknown:
             warnings.warn(
                 f"kvnode ignores the result_backend_transport_options {', '.join(unknown)}: it has "
                 f"{', '.join(TRANSPORT_OPTIONS)}, and takes the options of the connection from the URL",
@@ -323,29 +324,28 @@ class KvnodeBackend(KeyValueStoreBackend):
                 yield key, self._cache[task_id]
         stored: dict[str, bytes | None] = {}
         with _reading_until(deadline_s):
-            stored = dict(
-                zip(pending, self.mget(self.get_key_for_task(each) for each in pending.values()), strict=True)
-            )
+            values = self.mget(self.get_key_for_task(task_id) for task_id in pending.values())
+            stored = dict(zip(pending, values, strict=True))
         yield from ((key, self.decode_result(value)) for key, value in stored.items() if value)
         if not pending:
             return
-        due_s = runtime.monotonic_s() + interval_s
+        next_interval_s = runtime.monotonic_s() + interval_s
         with closing(Watches(self.url, list(pending), self.retry_policy["max_retries"])) as watches:
             while pending:
                 if (now_s := runtime.monotonic_s()) >= deadline_s:
                     raise ResultTimeout("The operation timed out.")
-                changes = watches.changes(max(0, min(due_s, deadline_s) - now_s))
+                changes = watches.changes(max(0, min(next_interval_s, deadline_s) - now_s))
                 new = {
                     key: self.decode_result(item.raw) for key, item in changes.items() if item.raw != stored.get(key)
                 }
                 # `get` passes a function that raises the exception of a failed parent. As with Redis, that exception
                 # takes precedence over the ChordError that it has caused.
                 has_failed = any(meta["status"] in states.PROPAGATE_STATES for meta in new.values())
-                if has_failed or runtime.monotonic_s() >= due_s:
+                if has_failed or runtime.monotonic_s() >= next_interval_s:
                     if on_interval:
                         with _reading_until(deadline_s):
                             on_interval()
-                    due_s = runtime.monotonic_s() + interval_s
+                    next_interval_s = runtime.monotonic_s() + interval_s
                 for key in [key for key in new if key in pending]:
                     yield key, new[key]
                     if key not in pending:

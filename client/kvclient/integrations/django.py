@@ -63,7 +63,7 @@ def _session_call(key: Any) -> SessionCall | None:
     return call if call is not None and str(key).endswith(call.key) else None
 
 
-def _in_outage(
+def _if_errors_ignored(
     answer: Callable[..., Any] = lambda *_, **__: None,
 ) -> Callable[[Callable[Concatenate[Any, P], T]], Callable[Concatenate[Any, P], T]]:
     """Return a decorator for cache methods that implements the option `IGNORE_EXCEPTIONS`.
@@ -151,7 +151,7 @@ class KvnodeCache(BaseCache):
         """Return the seconds until a key expires, or None if it never does."""
         return to_seconds(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
 
-    @_in_outage(lambda key, default=None, version=None: default)
+    @_if_errors_ignored(lambda key, default=None, version=None: default)
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         """Return the value of `key`, or `default`."""
         item = self._kv.get(self._key(key, version))
@@ -159,18 +159,18 @@ class KvnodeCache(BaseCache):
             call.is_answered = True
         return self._objects.decode(item, default)
 
-    @_in_outage(lambda *_, **__: {})
+    @_if_errors_ignored(lambda *_, **__: {})
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of the keys that exist."""
         given = {self._key(key, version): key for key in keys}
         return {given[key]: value for key, value in self._objects.get_many(given).items()}
 
-    @_in_outage()
+    @_if_errors_ignored()
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether `key` exists."""
         return self._kv.exists(self._key(key, version))
 
-    @_in_outage()
+    @_if_errors_ignored()
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
         """Store a value."""
         name = self._key(key, version)
@@ -181,7 +181,7 @@ class KvnodeCache(BaseCache):
             call.is_replaced = False  # it stays so if a subclass swallows the next line's error
             call.is_replaced = self._objects.replace(name, value, timeout_s)
 
-    @_in_outage(lambda data, *_, **__: list(data))
+    @_if_errors_ignored(lambda data, *_, **__: list(data))
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
@@ -193,19 +193,19 @@ class KvnodeCache(BaseCache):
         self._objects.set_many(values, self.get_backend_timeout(timeout))
         return []
 
-    @_in_outage()
+    @_if_errors_ignored()
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Store a value if `key` does not exist. Of several concurrent callers, exactly one gets True."""
         return self._objects.add(self._key(key, version), value, self.get_backend_timeout(timeout))
 
-    @_in_outage()
+    @_if_errors_ignored()
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Set the expiry of `key`, and return whether it exists."""
         name = self._key(key, version)
         timeout_s = self.get_backend_timeout(timeout)
         return self._objects.delete(name) if has_passed(timeout_s) else self._kv.touch(name, to_ttl(timeout_s))
 
-    @_in_outage()
+    @_if_errors_ignored()
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Atomically add to an integer and keep its expiry.
 
@@ -223,17 +223,17 @@ class KvnodeCache(BaseCache):
                 raise OverflowError(f"cannot increment the key '{key}': {error}") from error
             raise TypeError(f"the value of the key '{key}' is not a 64-bit integer: set it to one first") from error
 
-    @_in_outage()
+    @_if_errors_ignored()
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete `key`. Of several concurrent callers, exactly one gets True if it existed."""
         return self._objects.delete(self._key(key, version))
 
-    @_in_outage()
+    @_if_errors_ignored()
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Delete several keys."""
         self._kv.delete_many([self._key(key, version) for key in keys])
 
-    @_in_outage()
+    @_if_errors_ignored()
     def clear(self) -> None:
         """Delete the keys of all Django caches in this store, whatever their `KEY_PREFIX`."""
         self._kv.delete_prefix(NAMESPACE)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
 
@@ -99,9 +98,8 @@ class KvnodeSaver(BaseCheckpointSaver):
         limit: int | None = None,
     ) -> Iterator[CheckpointTuple]:
         """Iterate over the checkpoints that `config` selects and whose metadata contains `filter`, latest first."""
-        found = self._records.read(
-            self._select(config["configurable"] if config else {}, before and get_checkpoint_id(before))
-        )
+        keys = self._select(config["configurable"] if config else {}, before and get_checkpoint_id(before))
+        found = self._records.read(keys)
         matching = (saved for saved in found if not filter or _contains(self._metadata(saved), filter))
         return islice(self._readable(matching), None if limit is None else max(limit, 0))
 
@@ -112,9 +110,15 @@ class KvnodeSaver(BaseCheckpointSaver):
         place = Place.of(config)
         dump = self.serde.dumps_typed
         checkpoint = with_plain_versions(checkpoint)
-        content = dump(checkpoint), dump(get_checkpoint_metadata(config, metadata))
-        saved = Saved(*place, checkpoint["id"], get_checkpoint_id(config), *content)
-        large = self._split(saved, checkpoint)
+        saved = Saved(
+            thread_id=place.thread_id,
+            namespace=place.namespace,
+            checkpoint=dump(checkpoint),
+            metadata=dump(get_checkpoint_metadata(config, metadata)),
+            id=checkpoint["id"],
+            parent_id=get_checkpoint_id(config),
+        )
+        large = self._take_large_values(saved, checkpoint)
         shared, parent_check = self._shared_blobs(saved, checkpoint, large, new_versions)
         for channel, value in large.items():
             saved.channels[channel] = shared.get(channel) or self._records.write_blob(place, saved.id, value)
@@ -122,11 +126,9 @@ class KvnodeSaver(BaseCheckpointSaver):
         if len(encode(saved)) > bytes_max:
             saved.rest = self._records.write_blob(place, saved.id, self._records.inline_part(saved))
             saved.checkpoint = UNREADABLE
-        if shared and len(record := encode(saved)) <= bytes_max:
-            with suppress(EtagMismatch):  # a prune may have deleted the parent with its blobs
-                self._kv.transact({saved.key: Put(record, ttl="never"), **parent_check})
-                return place.config(saved.id)
-        for channel in shared:
+        if shared and self._put_while_parent_exists(saved, parent_check, bytes_max):
+            return place.config(saved.id)
+        for channel in shared:  # the checkpoint needs blobs of its own after all
             saved.channels[channel] = self._records.write_blob(place, saved.id, large[channel])
         self._kv.put(saved.key, encode(saved), ttl="never")
         return place.config(saved.id)
@@ -305,16 +307,18 @@ class KvnodeSaver(BaseCheckpointSaver):
         writes = ordered_writes(self.serde, tasks)
         return CheckpointTuple(place.config(saved.id), checkpoint, self._metadata(saved), parent, writes)
 
-    def _split(self, saved: Saved, checkpoint: Checkpoint) -> dict[str, Serialized]:
+    def _take_large_values(self, saved: Saved, checkpoint: Checkpoint) -> dict[str, Serialized]:
         """Remove the values of the large channels from `saved`, and return them."""
         if len(saved.checkpoint[1]) <= INLINE_BYTES_MAX:
             return {}
         values = checkpoint["channel_values"]
         dump = self.serde.dumps_typed
-        large = {name: data for name, value in values.items() if len((data := dump(value))[1]) > INLINE_BYTES_MAX}
+        dumped = ((name, dump(value)) for name, value in values.items())
+        large = {name: serialized for name, serialized in dumped if len(serialized[1]) > INLINE_BYTES_MAX}
         if large:
             small = {name: value for name, value in values.items() if name not in large}
-            saved.checkpoint, saved.rest = UNREADABLE, dump({**checkpoint, "channel_values": small})
+            saved.rest = dump({**checkpoint, "channel_values": small})
+            saved.checkpoint = UNREADABLE
         return large
 
     def _shared_blobs(
@@ -338,6 +342,16 @@ class KvnodeSaver(BaseCheckpointSaver):
             if name in large and blob.size == len(large[name][1]) and (name in unchanged or blob.holds(large[name]))
         }
         return shared, {item.key: Check(item.etag)}
+
+    def _put_while_parent_exists(self, saved: Saved, parent_check: Mapping[str, Check], bytes_max: int) -> bool:
+        """Store a checkpoint that shares its parent's blobs. Return False if that is not possible."""
+        if len(record := encode(saved)) > bytes_max:
+            return False
+        try:
+            self._kv.transact({saved.key: Put(record, ttl="never"), **parent_check})
+        except EtagMismatch:  # a prune may have deleted the parent with its blobs
+            return False
+        return True
 
     def _transaction_bytes_max(self) -> int:
         return self._kv.value_bytes_max // 2 - _TRANSACTION_OVERHEAD_BYTES

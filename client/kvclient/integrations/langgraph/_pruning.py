@@ -61,7 +61,8 @@ def keep_latest(records: Records, serde: SerializerProtocol, thread_id: str) -> 
             return False
         # The namespace of a subgraph's call contains ":" and a task id. The call ends with its step of the graph.
         has_ended = ":" in saved.namespace and (metadata.get("parents") or {}).get("", root_id) < root_id
-        if latest_ids.setdefault(saved.namespace, saved.id) == saved.id and not has_ended:
+        is_latest = latest_ids.setdefault(saved.namespace, saved.id) == saved.id
+        if is_latest and not has_ended:
             kept.append(saved)
         else:
             released |= _owners_in(saved)
@@ -69,7 +70,8 @@ def keep_latest(records: Records, serde: SerializerProtocol, thread_id: str) -> 
     if outdated and any(_has_snapshot(records, serde, saved) for saved in kept):
         return False
     records.kv.delete_many(outdated)
-    _sweep(records, thread_id, released, latest_ids, root_id, [key for saved in kept for key in _shared_keys(saved)])
+    spared = [key for saved in kept for key in _blob_keys(saved)]
+    _sweep(records, thread_id, released, latest_ids, other_id=root_id, spared=spared)
     for saved in kept:
         if saved.parent_id:
             _forget_parent(records, saved.key)
@@ -93,9 +95,12 @@ def delete_runs(records: Records, serde: SerializerProtocol, run_ids: set[str]) 
                 selected[saved.id] = run_id, _owners_in(saved)
             if saved.parent_id and _needs_parent(metadata):
                 parents[saved.id] = saved.parent_id
-        for needed in parents.keys() - selected.keys():
-            while (needed := parents.get(needed, "")) in selected:
-                kept.add(selected.pop(needed)[0])
+        for staying in parents.keys() - selected.keys():
+            ancestor = parents[staying]
+            while ancestor in selected:
+                run_id, _ = selected.pop(ancestor)
+                kept.add(run_id)
+                ancestor = parents.get(ancestor, "")
         for checkpoint_id, (_, owners) in selected.items():
             records.kv.delete_prefix(place.writes(checkpoint_id))  # first, so that a repeated call finds the rest
             records.kv.delete(place.checkpoints() + checkpoint_id)
@@ -130,7 +135,7 @@ def _sweep(
     used = set(spared)
     for saved in records.descending(prefix(CHECKPOINTS, thread_id)):
         existing.add((key_part(saved.namespace), key_part(saved.id)))
-        used.update(_shared_keys(saved))
+        used.update(_blob_keys(saved))
     unused = [
         key
         for key, (namespace, owner) in owners.items()
@@ -155,7 +160,7 @@ def _is_past_grace(records: Records, key: str) -> bool:
     return cluster_now_s - item.created_at.timestamp() > ORPHAN_GRACE_S
 
 
-def _shared_keys(saved: Saved) -> Iterable[str]:
+def _blob_keys(saved: Saved) -> Iterable[str]:
     return (key for blob in saved.channels.values() for key in saved.place.blob_keys(blob))
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
+from math import ceil
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -125,10 +126,12 @@ def decode[Record: (Saved, Task)](item: Item, kind: type[Record]) -> Record:
 
 
 def prefix(kind: str, thread_id: object, *parts: str) -> str:
+    """Return the start of a thread's keys of one kind, such as "langgraph:checkpoint/{thread}/namespace/"."""
     return f"{kind}{{{key_part(str(thread_id))}}}/" + "".join(f"{key_part(part)}/" for part in parts)
 
 
 def id_of(checkpoint_key: str) -> str:
+    """Return the checkpoint's id, which follows the kind, the thread and the namespace in its key."""
     return checkpoint_key.split("/", 3)[3]
 
 
@@ -182,7 +185,7 @@ class Records:
     def write_blob(self, place: Place, owner: str, value: Serialized) -> Blob:
         encoding, data = value
         size = len(data)
-        parts = -(-size // min(PART_BYTES_MAX, self.kv.value_bytes_max))
+        parts = ceil(size / min(PART_BYTES_MAX, self.kv.value_bytes_max))
         blob = Blob(owner, sha256(data).hexdigest(), parts, size, encoding)
         pieces = (bytes(data[size * part // parts : size * (part + 1) // parts]) for part in range(parts))
         self.kv.put_many(dict(zip(place.blob_keys(blob), pieces, strict=True)), ttl="never")

@@ -18,16 +18,16 @@ class _First(int):
     """
 
     def __lt__(self, other: Any) -> bool:
-        return bool(_like(other, self) < other) if isinstance(other, str) else super().__lt__(other)
+        return bool(_in_form_of(other, self) < other) if isinstance(other, str) else super().__lt__(other)
 
     def __gt__(self, other: Any) -> bool:
-        return bool(_like(other, self) > other) if isinstance(other, str) else super().__gt__(other)
+        return bool(_in_form_of(other, self) > other) if isinstance(other, str) else super().__gt__(other)
 
 
 def next_version(current: Any) -> Any:
     if current is None:
         return _First(1)
-    return _like(current, int(current.partition(".")[0]) + 1) if isinstance(current, str) else current + 1
+    return _in_form_of(current, int(current.partition(".")[0]) + 1) if isinstance(current, str) else current + 1
 
 
 def with_plain_versions(checkpoint: Checkpoint) -> Checkpoint:
@@ -37,11 +37,12 @@ def with_plain_versions(checkpoint: Checkpoint) -> Checkpoint:
     def plain(value: Any) -> Any:
         if isinstance(value, dict):
             return {name: plain(each) for name, each in value.items()}
-        return _like(example, value) if isinstance(value, _First) else value
+        return _in_form_of(example, value) if isinstance(value, _First) else value
 
     versions = ("channel_versions", "versions_seen")
     return {name: plain(value) if name in versions else value for name, value in checkpoint.items()}
 
 
-def _like(example: object, number: int) -> Any:
+def _in_form_of(example: object, number: int) -> Any:
+    """Return the version `number` as a string if `example` is one, and otherwise as a plain integer."""
     return f"{number:032}.0" if isinstance(example, str) else int(number)
