@@ -83,16 +83,17 @@ class Reconfiguration:
         self._rng = runtime.rng
         self._next_s = 0.0
         self._is_driving = False
-        self._served_s = 0.0
+        self._quorum_seen_s = 0.0
         """The monotonic time at which the membership change was last seen to leave every key's quorum intact.
 
         The change is aborted once this is more than `_WITHOUT_QUORUM_S` ago.
         """
         self.stalled_s = _STALLED_S
-        self._batches: tuple[int, dict[str, int]] = (0, {})
-        """The epoch, and the greatest number of streamed batches that each node has reported in it."""
+        self._counted_epoch = 0
+        self._sent_batches: dict[str, int] = {}
+        """The greatest number of streamed batches that each node has reported in `_counted_epoch`."""
         self._streamed_s = 0.0
-        """The monotonic time at which `_batches` last changed."""
+        """The monotonic time at which `_sent_batches` last changed."""
 
     # -- progress reports
 
@@ -161,10 +162,11 @@ class Reconfiguration:
         rpc.run(self._change(rpc, request, change))
 
     def _change(self, rpc: Rpc, request: Request, change: m.ChangeMembership) -> Steps:
-        reports = yield from self._gather(rpc, REPORT_S if change.what else HURRIED_REPORT_S)
+        asks_only_status = not change.what
+        reports = yield from self._gather(rpc, HURRIED_REPORT_S if asks_only_status else REPORT_S)
         before = self._view.membership
         try:
-            after = self._next(before, reports, change) if change.what else before
+            after = before if asks_only_status else self._next(before, reports, change)
         except ChangeRejected as refusal:
             stats: ChangeReply = {"refused": str(refusal), "is_unchanged": isinstance(refusal, NothingToChange)}
             request.reply(m.Result(request.number, stats))
@@ -247,7 +249,7 @@ class Reconfiguration:
 
         `is_up` says whether the node `change.node` has answered the request for a progress report.
         """
-        loses = bool(change.options & m.CHANGE_ACCEPT_LOSS)
+        accepts_loss = bool(change.options & m.CHANGE_ACCEPT_LOSS)
         if change.what == "join":
             membership.check_new(epoch, change.node)
             if change.node not in waiting:
@@ -262,7 +264,7 @@ class Reconfiguration:
                     f"{change.node} is not responding; start it so that it can transfer its data, or if it is"
                     f" permanently lost, run `kvnode leave {change.node} --dead`"
                 )
-            return membership.begin_leave(epoch, change.node, is_dead=is_dead, accepts_loss=loses)
+            return membership.begin_leave(epoch, change.node, is_dead=is_dead, accepts_loss=accepts_loss)
         if change.what == "replace":
             by = change.by or change.node
             membership.check_replaceable(epoch, change.node, by)
@@ -273,7 +275,9 @@ class Reconfiguration:
                 )
             if by not in waiting:
                 raise _no_candidate_error(by)
-            return membership.begin_replace(epoch, change.node, waiting[by], is_dead=not is_up, accepts_loss=loses)
+            return membership.begin_replace(
+                epoch, change.node, waiting[by], is_dead=not is_up, accepts_loss=accepts_loss
+            )
         raise ChangeRejected(f"unknown membership change {change.what!r}")
 
     def _addresses(self, epoch: Epoch) -> dict[str, tuple[str, int]]:
@@ -292,7 +296,8 @@ class Reconfiguration:
         for name in names:
             votes = [report["ids"].get(name, 0) for report in reports.values()]
             own = reports[name]["ids"].get(name, 0) if name in reports else 0
-            found[name] = own or next((one for one in set(votes) if one and 2 * votes.count(one) > len(names) - 1), 0)
+            by_majority = next((vote for vote in set(votes) if vote and 2 * votes.count(vote) > len(names) - 1), 0)
+            found[name] = own or by_majority
         return found
 
     def _waiting(self, reports: Reports) -> dict[str, tuple[Candidate, float]]:
@@ -351,9 +356,7 @@ class Reconfiguration:
     # -- proposing the next ring
 
     def propose(self, rpc: Rpc, epoch: Epoch) -> Waiting[str]:
-        """Propose `epoch` as the successor of the current ring. Returns "" if it was chosen, or else an
-        error message.
-        """
+        """Propose `epoch` as the next ring. Returns "" if it was chosen, or else an error message."""
         key = ring_key(self._view.membership.number)
         now_ms = self._clock.wall_ms()
         edit = Edit(CHECK_ABSENT, NO_VERSION, content_pack(TAG_BYTES, epoch.pack()), 0)
@@ -391,7 +394,7 @@ class Reconfiguration:
     def tick(self, now_s: float) -> None:
         """Complete or abort the current membership change when that is due, if this node coordinates the change."""
         if not self._view.membership.is_joint or not self._is_driver():
-            self._served_s = now_s
+            self._quorum_seen_s = now_s
             return
         if now_s < self._next_s or self._is_driving:
             return
@@ -422,7 +425,7 @@ class Reconfiguration:
             epoch = self._view.membership
             if not epoch.is_joint:
                 return
-            if self._may_follow(reports) and not self._awaits_streams(reports):
+            if self._has_enough_data(reports) and not self._awaits_streams(reports):
                 promised = max(Ballot(report["promised"]) for report in reports.values())
                 yield from self.propose(rpc, membership.finish_change(epoch, promised))
             elif self._blocks_quorum(reports):
@@ -430,7 +433,7 @@ class Reconfiguration:
         finally:
             self._is_driving = False
 
-    def _may_follow(self, reports: Reports) -> bool:
+    def _has_enough_data(self, reports: Reports) -> bool:
         """Return whether the new replicas of every key have received enough data for the change to complete."""
         number = self._view.membership.number
         names = self._view.names
@@ -445,13 +448,16 @@ class Reconfiguration:
         """Return whether a node that is still streaming may hold the only copy of an eventual write (R42)."""
         number = self._view.membership.number
         now_s = self._clock.monotonic_s()
-        if self._batches[0] != number:
-            self._batches, self._streamed_s = (number, {}), now_s
-        most = self._batches[1]
+        if self._counted_epoch != number:
+            self._counted_epoch = number
+            self._sent_batches = {}
+            self._streamed_s = now_s
         streaming = self._still_streaming(reports)
         for name in streaming:
-            if (batches := reports.get(name, {}).get("sent_batches", 0)) > most.get(name, 0):
-                most[name], self._streamed_s = batches, now_s
+            batches = reports.get(name, {}).get("sent_batches", 0)
+            if batches > self._sent_batches.get(name, 0):
+                self._sent_batches[name] = batches
+                self._streamed_s = now_s
         return bool(streaming) and now_s < self._streamed_s + self.stalled_s
 
     def _still_streaming(self, reports: Reports) -> list[str]:
@@ -474,12 +480,12 @@ class Reconfiguration:
         up = self._peers.up
         number = view.membership.number
         names = view.names
-        part = sum(1 << names.index(name) for name, report in reports.items() if report["epoch"] == number)
+        adopted = sum(1 << names.index(name) for name, report in reports.items() if report["epoch"] == number)
         if all(
-            voters.can_complete_round(part) or not voters.old.can_complete_round(up) for voters in self._view.voters
+            voters.can_complete_round(adopted) or not voters.old.can_complete_round(up) for voters in self._view.voters
         ):
-            self._served_s = now_s
-        return now_s - self._served_s > _WITHOUT_QUORUM_S
+            self._quorum_seen_s = now_s
+        return now_s - self._quorum_seen_s > _WITHOUT_QUORUM_S
 
 
 def _also_dead(change: m.ChangeMembership) -> list[str]:

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import kvclient
-from kvnode.server.process.process import RELOADED
+from kvnode.server.process.reloading import RELOADED
 from scripts.harness.deployments.commands import (
     OLD_VERSION,
     attempt,

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import yaml
 
-from kvnode.server.process.process import RELOADED
+from kvnode.server.process.reloading import RELOADED
 from scripts.harness.deployments.commands import (
     DEPLOY,
     ROOT,

@@ -17,7 +17,7 @@ from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import statefile
 from kvnode.local.fault_cluster import REQUEST_TIMEOUT_S
-from kvnode.server.process.process import RELOADED
+from kvnode.server.process.reloading import RELOADED
 from kvnode.server.security import certificates
 from scripts.harness.chaos.cluster import ChaosCluster, LocalError
 from scripts.harness.chaos.nemeses.base import NO_FAILURES, FaultContext, nemesis

@@ -7,7 +7,7 @@ from support.world import World
 
 from kvclient.wire.status import NodeStatus
 from kvnode.server import messages as m
-from kvnode.server.process.process import process_stats
+from kvnode.server.process.stats import process_stats
 
 ADDED_ELSEWHERE = {
     "clients",

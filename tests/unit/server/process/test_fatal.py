@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 from kvnode.server.monitoring import server
-from kvnode.server.process import fatal, process
+from kvnode.server.process import fatal, reloading
 
 
 @pytest.fixture
@@ -52,6 +52,6 @@ def test_an_exception_in_any_other_callback_stops_the_node(reasons: list[str], e
 
 def test_an_unexpected_error_in_new_certificates_keeps_the_previous_ones(caplog: pytest.LogCaptureFixture) -> None:
     node = Mock()
-    process._reload(node, Mock(renew=Mock(side_effect=ValueError("unsupported extension"))))
+    reloading.reload_files(node, Mock(renew=Mock(side_effect=ValueError("unsupported extension"))))
     assert "keeping the previous settings: unsupported extension" in caplog.text
     node.dialer.renew.assert_not_called()
