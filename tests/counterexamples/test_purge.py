@@ -29,7 +29,7 @@ from support.purge_steps import (
 from support.world import World, name_of
 
 from kvnode.server import messages as m
-from kvnode.server.repair.transfer import Delivery
+from kvnode.server.repair.anti_entropy.transfer import Delivery
 from scripts.harness.simulator.mutants import hints, purge, repair, rounds
 
 

@@ -19,7 +19,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, Steps, Waiting, sleep
 from kvnode.server.cluster.view import View
 from kvnode.server.rebalance.batches import Batch
-from kvnode.server.repair.transfer import REPLY_TIMEOUT_S
+from kvnode.server.repair.anti_entropy.transfer import REPLY_TIMEOUT_S
 from kvnode.server.runtime import Clock
 
 CHECK_S: Final = 1.0

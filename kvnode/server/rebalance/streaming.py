@@ -42,8 +42,8 @@ from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.rebalance.batches import Batch, Batches, Selection, digest_of_records
 from kvnode.server.rebalance.handover import CHECK_S, Handover
 from kvnode.server.rebalance.stream_order import STREAMS_PER_NODE, StreamOrder
+from kvnode.server.repair.anti_entropy.transfer import Delivery, RecordTransfer
 from kvnode.server.repair.slices import WAIT_S_MAX
-from kvnode.server.repair.transfer import Delivery, RecordTransfer
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Clock

@@ -4,7 +4,7 @@
     TreeNodes    Which of these tree nodes differ here?
     TreeKeys     Here are my keys under the nodes that differ. Send your newer records, and name those that you need.
 
-`initiator` describes the session, and `kvnode.server.repair.transfer` carries the records.
+`initiator` describes the session, and `transfer` carries the records.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import RpcTable, Steps, Waiting, sleep
 from kvnode.server.repair.anti_entropy import codec
+from kvnode.server.repair.anti_entropy.transfer import Delivery, RecordTransfer
 from kvnode.server.repair.anti_entropy.trees import Trees
-from kvnode.server.repair.transfer import Delivery, RecordTransfer
 from kvnode.server.replica.acceptor import Acceptor, make_repair_record
 from kvnode.server.runtime import Clock
 

@@ -20,7 +20,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.view import View
 from kvnode.server.coordinator import optimistic_reads
 from kvnode.server.coordinator.eventual import read_fanout, reads
-from kvnode.server.repair import transfer
+from kvnode.server.repair.anti_entropy import transfer
 from kvnode.server.repair.purge import scheduler, steps
 from kvnode.server.repair.purge.batches import WHOLE_RING, Obstacle, PurgeBatches
 from kvnode.server.repair.purge.due_index import DueIndex

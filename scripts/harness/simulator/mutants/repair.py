@@ -11,8 +11,7 @@ from kvnode.server.cluster.validation import check_records
 from kvnode.server.coordinator import read_repair
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.read_repair import ReadRepair
-from kvnode.server.repair import transfer
-from kvnode.server.repair.anti_entropy import codec, initiator, responder, trees
+from kvnode.server.repair.anti_entropy import codec, initiator, responder, transfer, trees
 from kvnode.server.replica.acceptor import Acceptor, make_repair_record
 from scripts.harness.simulator.patching import Patcher
 

@@ -9,7 +9,7 @@ from kvnode.core.fingerprint import fingerprint
 from kvnode.server.rebalance import batches
 from kvnode.server.rebalance.handover import Handover
 from kvnode.server.rebalance.streaming import Streaming
-from kvnode.server.repair.transfer import RecordTransfer
+from kvnode.server.repair.anti_entropy.transfer import RecordTransfer
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.removals import Removals
