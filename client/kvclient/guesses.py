@@ -1,4 +1,4 @@
-"""Errors that tell a user what to write instead of `kv.set(...)` or `Kv("host:port")`.
+"""Errors that tell a user what to write instead of `kv.set(...)`, `Kv("host:port")` or `with connect()`.
 
 Type checkers see none of this, so they still reject the guesses.
 """
@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import wraps
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 Class = TypeVar("Class", bound=type[Any])
 
@@ -66,6 +66,20 @@ class GuessedMethods(_Placeholder):
 
 # A base in the class statement would pass on its metaclass, which would conflict with that of a program's mixin.
 GuessedMethods.__bases__ = (_Guesses,)
+
+
+class AsyncOnly:
+    """A base class of async clients, whose error for a plain `with` statement names the remedy."""
+
+    if not TYPE_CHECKING:  # type checkers must still reject the statement
+
+        def __enter__(self, *_: object) -> None:
+            raise TypeError(
+                "kvclient.connect() is asynchronous: use `async with`, or `import kvclient.sync` and"
+                " `with kvclient.sync.connect(...) as kv` in blocking code"
+            )
+
+        __exit__ = __enter__
 
 
 def created_by(statement: str) -> Callable[[Class], Class]:

@@ -1,15 +1,17 @@
-"""Defines `StoreHandle`, the base class of async, lazy and blocking stores.
+"""`StoreHandle`, the common base class of everything that `kv.store(name)` can return: async, lazy and blocking stores.
 
-A call that takes a store's name also accepts a handle for that store.
+Where a call refers to another store, as in the key `(store, "k")` of a transaction, it accepts a name or a handle.
+The class is separate from `Store` so that such calls can recognize all three kinds without importing any of them.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from kvclient.item import V
 
 Other = TypeVar("Other", default=Any)
+"""The value type of a store that is passed to a call, as opposed to `V`, that of the store being called."""
 
 
 class StoreHandle(Generic[V]):  # noqa: UP046  # a store must be invariant, but no method here would imply that
@@ -23,23 +25,9 @@ class StoreHandle(Generic[V]):  # noqa: UP046  # a store must be invariant, but 
     def _connected(self) -> object:
         """Return the async store behind this handle, or None if its client has not connected in this process and loop.
 
-        This must be called on the client's event loop, and does not wait.
+        This must be called on the client's event loop, and does not wait. An async store is its own result.
         """
         return self
-
-
-class AsyncOnly:
-    """A base class of async clients, whose error for a plain `with` statement names the remedy."""
-
-    if not TYPE_CHECKING:  # type checkers must still reject the statement
-
-        def __enter__(self, *_: object) -> None:
-            raise TypeError(
-                "kvclient.connect() is asynchronous: use `async with`, or `import kvclient.sync` and"
-                " `with kvclient.sync.connect(...) as kv` in blocking code"
-            )
-
-        __exit__ = __enter__
 
 
 def store_name(store: str | StoreHandle) -> str:

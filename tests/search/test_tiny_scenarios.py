@@ -90,7 +90,7 @@ def test_a_listing_must_not_miss_a_write_that_its_level_promises(runner, monkeyp
     """R215: the client reaches only the replica that lacks the write."""
     script = parse(f"start absent w=2 r=2\nput a value=100 by=only-n1 hold=n1>n2\n{call} by=only-n2 ms=1500")
     assert not runner.run(script).failure
-    for plan in ("_listing", "_delete_listing"):
+    for plan in ("_listing_plan", "_delete_listing_plan"):
         monkeypatch.setattr(f"kvclient.store.prefixes.PrefixCalls.{plan}", lambda *arguments: ONE_REPLICA)
     assert runner.run(script).check == "quorum"
 

@@ -325,7 +325,7 @@ def client_accepts_outdated_rows(monkeypatch):
 
 
 def strong_store_scans_eventually(monkeypatch):
-    monkeypatch.setattr(PrefixCalls, "_listing", lambda _, complete: READ_QUORUM if complete else ONE_REPLICA)
+    monkeypatch.setattr(PrefixCalls, "_listing_plan", lambda _, complete: READ_QUORUM if complete else ONE_REPLICA)
 
 
 def delete_prefix_trusts_its_scan(monkeypatch):

@@ -79,8 +79,8 @@ class ReadCache:
         The reply must be at most `max_age_s` seconds old, and as consistent as `plan` requires. Its version must be at
         least `seen`.
         """
-        known = self._find(name, plan, seen, max_age_s)
-        reply = known.reply.result() if known is not None and known.reply.done() else None
+        entry = self._find(name, plan, seen, max_age_s)
+        reply = entry.reply.result() if entry is not None and entry.reply.done() else None
         return reply if isinstance(reply, ItemReply) and body_version(reply.body) >= seen else None
 
     async def read(
@@ -96,38 +96,38 @@ class ReadCache:
 
         A cached reply must be at most `max_age_s` seconds old, and its version must be at least `seen`.
         """
-        while (known := self._find(name, plan, seen, max_age_s)) is not None:
-            if not known.reply.done():
-                if not plan.serves(known.plan):  # that read needs more replicas, so it may fail where this one succeeds
+        while (entry := self._find(name, plan, seen, max_age_s)) is not None:
+            if not entry.reply.done():
+                if not plan.serves(entry.plan):  # that read needs more replicas, so it may fail where this one succeeds
                     break
-                await asyncio.wait((known.reply,), timeout=max(0.0, deadline_s - self._loop.time()))
-                if not known.reply.done():
+                await asyncio.wait((entry.reply,), timeout=max(0.0, deadline_s - self._loop.time()))
+                if not entry.reply.done():
                     text = "timed out waiting for a read of the same key that is shared with another call"
                     raise self._stalls.explain(DeadlineExceeded(text))
-            reply = known.reply.result()
+            reply = entry.reply.result()
             if isinstance(reply, KvError):
                 raise copy.copy(reply) from reply.__cause__
-            if reply is not None and not known.is_before(seen):
+            if reply is not None and not entry.is_before(seen):
                 return reply
         return await self._fetch(name, _Entry(self._loop.time(), plan, self._loop.create_future()), deadline_s, fetch)
 
     def _find(self, name: bytes, plan: ReadPlan, seen: Version, max_age_s: float) -> _Entry | None:
         with self._lock:
-            known = self._known.get(name)
-            if known is None or not known.plan.serves(plan):
+            entry = self._known.get(name)
+            if entry is None or not entry.plan.serves(plan):
                 return None
-            if known.began_s < self._loop.time() - max_age_s or known.is_before(seen):
+            if entry.began_s < self._loop.time() - max_age_s or entry.is_before(seen):
                 return None
             self._known.move_to_end(name)
-            return known
+            return entry
 
     async def _fetch(
-        self, name: bytes, known: _Entry, deadline_s: float, fetch: Callable[[], Awaitable[ItemReply]]
+        self, name: bytes, entry: _Entry, deadline_s: float, fetch: Callable[[], Awaitable[ItemReply]]
     ) -> ItemReply:
         with self._lock:
             self.is_used = True
             self._forget(name)
-            self._known[name] = known
+            self._known[name] = entry
         outcome: ItemReply | KvError | None = None
         try:
             outcome = reply = await fetch()
@@ -138,9 +138,9 @@ class ReadCache:
             raise
         finally:
             with self._lock:
-                known.reply.set_result(outcome)
-                if self._known.get(name) is known:
-                    self._keep(name, known)
+                entry.reply.set_result(outcome)
+                if self._known.get(name) is entry:
+                    self._charge_and_evict(name, entry)
 
     def on_written(self, name: bytes, began_s: float, plan: ReadPlan, body: bytes) -> None:
         """Update a cached key after a write that started at `began_s`.
@@ -151,11 +151,11 @@ class ReadCache:
             before = self._forget(name)
             if before is None or not body:
                 return
-            made = _Entry(began_s, plan, self._loop.create_future())
-            made.reply.set_result(ItemReply(0, body, {}))
+            written = _Entry(began_s, plan, self._loop.create_future())
+            written.reply.set_result(ItemReply(0, body, {}))
             is_later = before.reply.done() and not before.is_before(body_version(body))  # a newer write finished first
-            self._known[name] = known = before if is_later else made
-            self._keep(name, known)
+            self._known[name] = entry = before if is_later else written
+            self._charge_and_evict(name, entry)
 
     def discard(self, name: bytes) -> None:
         """Remove the entry of the key `name`, if there is one."""
@@ -168,23 +168,23 @@ class ReadCache:
             self._known.clear()
             self._bytes = 0
 
-    def _keep(self, name: bytes, known: _Entry) -> None:
+    def _charge_and_evict(self, name: bytes, entry: _Entry) -> None:
         """Add the size of a completed read to the cache's total, and evict entries until the total is within the limit.
 
         If the read failed, remove its entry instead.
         """
-        found = known.reply.result()
+        found = entry.reply.result()
         if not isinstance(found, ItemReply):
             self._forget(name)
             return
-        known.size_bytes = len(name) + len(found.body) + _OVERHEAD_BYTES
-        self._bytes += known.size_bytes
+        entry.size_bytes = len(name) + len(found.body) + _OVERHEAD_BYTES
+        self._bytes += entry.size_bytes
         while self._bytes > self.bytes_max:
             self._forget(next(iter(self._known)))
 
     def _forget(self, name: bytes) -> _Entry | None:
-        known = self._known.pop(name, None)
-        if known is not None:
-            self._bytes -= known.size_bytes
-            known.size_bytes = 0
-        return known
+        entry = self._known.pop(name, None)
+        if entry is not None:
+            self._bytes -= entry.size_bytes
+            entry.size_bytes = 0
+        return entry

@@ -102,7 +102,7 @@ class StoreBase(StoreHandle[V], GuessedMethods):
         """
         return getattr(getattr(self, method.__name__), "__func__", None) is method
 
-    def _listing(self, complete: bool | ReadPlan | None) -> ReadPlan:
+    def _listing_plan(self, complete: bool | ReadPlan | None) -> ReadPlan:
         """Return the parameters of a scan or count with this argument. A prefix watch passes its own parameters."""
         self._defaults.follow_settings()
         plans = self._defaults.read_plans()
@@ -122,7 +122,7 @@ class StoreBase(StoreHandle[V], GuessedMethods):
         self._defaults.follow_settings()
         plans = self._defaults.plans
         if CALLS[operation].quorum is Quorum.LISTING:
-            plan = self._listing(options.get("complete"))
+            plan = self._listing_plan(options.get("complete"))
             return "complete" if plan.strong else "eventual" if plan == ONE_REPLICA else plans.read_level
         if self._is_strong(operation, options):
             return "strong"

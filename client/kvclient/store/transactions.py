@@ -18,7 +18,7 @@ from kvclient.ops.transactions.handle import Transaction
 from kvclient.ops.transactions.transact import STEP_ACTION, KeySteps
 from kvclient.ops.transactions.txn_lease import LeaseCondition
 from kvclient.ops.transactions.txn_steps import make_steps
-from kvclient.ops.updates import update
+from kvclient.ops.updates import exactly_once
 from kvclient.ops.updates.update import Update
 from kvclient.options import (
     PutTtl,
@@ -104,7 +104,7 @@ class TransactionCalls(KeyCalls[V]):
         encode = self._defaults.encode
         call = Update(key, name, function, default, self._to_update, encode, read, r, w, ttl_ms, timeout_s, keeps_ttl)
         try:
-            item = await update.run(self._context, self._updates.take, call, operation_id)
+            item = await exactly_once.run(self._context, self._updates.take, call, operation_id)
             note_write(self._context, call.name)
             return item
         finally:  # updates are batched across sessions, so take the observed version from the client

@@ -3,7 +3,7 @@
 - The coroutine of a single-key call starts on the calling thread, which does its own socket I/O. It moves to the loop
   only if it has to wait for something other than a prompt reply (decision 0012).
 - Timeouts are enforced on the loop, so the caller keeps waiting as long as the loop is responsive. It gives up only if
-  the loop stays blocked or stopped for `HELD_S` seconds after the call's timeout.
+  the loop stays blocked or stopped for `UNRESPONSIVE_S` seconds after the call's timeout.
 - Closing a client fails the calls in flight. No client keeps the process alive.
 """
 
@@ -30,9 +30,9 @@ from kvclient.sync_runner import event_loop
 from kvclient.sync_runner.job import CLOSED_DURING_CALL, Job
 
 DEFAULT_WAIT_S: Final = 5.0
-HELD_S: Final = 1.0
+UNRESPONSIVE_S: Final = 1.0
 CLOSE_S: Final = 5.0
-_HELD: Final = "the client's background thread is not responding: a function passed to update() must not block"
+_UNRESPONSIVE: Final = "the client's background thread is not responding: a function passed to update() must not block"
 _JOIN_PAUSE_S: Final = 0.005
 
 T = TypeVar("T")
@@ -143,7 +143,7 @@ class Thread:
         with self._lock:
             was_stopped, self.is_stopped = self.is_stopped, True
         if not was_stopped:
-            self._loop.call_soon_threadsafe(lambda: self._begin(self._end()))
+            self._loop.call_soon_threadsafe(lambda: self._start_ending(self._end()))
 
     def abandon(self) -> None:
         """Like `leave`, for a client that is garbage. It first lets its locks expire, which closing would release."""
@@ -156,9 +156,9 @@ class Thread:
         if kv is None or not kv._context.locks.leases:
             self.leave()
         elif not sys.is_finalizing() and self.process == os.getpid():
-            self._post(lambda: self._begin(leave_later(kv)))
+            self._post(lambda: self._start_ending(leave_later(kv)))
 
-    def _begin(self, ending: Coroutine[Any, Any, None]) -> None:
+    def _start_ending(self, ending: Coroutine[Any, Any, None]) -> None:
         self._ending = self._loop.create_task(ending)
 
     def _start(self) -> None:
@@ -176,7 +176,7 @@ class Thread:
         except RuntimeError as error:  # too many threads, or the interpreter is shutting down
             errors.append(error)
         else:
-            while not started.wait(HELD_S):
+            while not started.wait(UNRESPONSIVE_S):
                 pass
         if errors:
             raise NotConnected(f"cannot start the client's background thread: {errors[0]}") from errors[0]
@@ -213,9 +213,9 @@ class Thread:
             while not job.ended.wait(wait_s) and not self._has_ended:
                 responsive = threads.Signal(self._new_lock)
                 self._post(responsive.set)
-                if not responsive.wait(HELD_S) and not job.ended.is_set and not self._has_ended:
-                    raise OutcomeUnknown(_HELD) if has_effect else DeadlineExceeded(_HELD)
-                wait_s = HELD_S
+                if not responsive.wait(UNRESPONSIVE_S) and not job.ended.is_set and not self._has_ended:
+                    raise OutcomeUnknown(_UNRESPONSIVE) if has_effect else DeadlineExceeded(_UNRESPONSIVE)
+                wait_s = UNRESPONSIVE_S
         except BaseException:
             self._post(job.cancel)
             if cleanup_s:

@@ -1,7 +1,10 @@
-"""Client credentials, from the arguments of `connect` or from the environment (S4, S5).
+"""What a client presents when it connects: its TLS files, its token, and the other fields of its HELLO (S4, S5).
 
-Arguments take precedence. Secrets are sent only over TLS, and only to a peer with a node certificate. The PEM files and
-the token file are read for each connection, so rotated files take effect with the next one.
+`find` takes the files and the token from the arguments of `connect`, or else from the environment. `with_field` and
+`with_zone` add the fields that are no secrets.
+
+Secrets are sent only over TLS, and only to a peer with a node certificate. The PEM files and the token file are read
+for each connection, so rotated files take effect with the next one.
 """
 
 from __future__ import annotations
@@ -34,16 +37,21 @@ class Credentials(NamedTuple):
         """Return a representation without the token, because debuggers and error trackers display variables."""
         return f"Credentials(ca={self.ca!r}, cert={self.cert!r}, key={self.key!r}, has_token={bool(self.token)})"
 
+    @property
+    def has_identity(self) -> bool:
+        """Whether there is anything that identifies the client, and not only the CA that identifies the nodes."""
+        return bool(self.cert or self.key or self.token)
+
     def context(self) -> ssl.SSLContext | None:
         """Return the TLS context, or None if no CA is set. Raises ConfigError."""
+        files = [file for file in (self.ca, self.cert, self.key) if file]
         try:
-            for file in filter(os.path.isfile, self[:3]):
+            for file in filter(os.path.isfile, files):
                 read_bytes(file)  # OpenSSL would read a file of any size
             return make_context(ssl.PROTOCOL_TLS_CLIENT, self.ca, self.cert, self.key) if self.ca else None
         except OSError as error:
-            files = ", ".join(filter(None, self[:3]))
             why = _PEM_EXPECTED if isinstance(error, ssl.SSLError) else error.strerror
-            raise ConfigError(f"cannot set up TLS from {files}: {why}") from error
+            raise ConfigError(f"cannot set up TLS from {', '.join(files)}: {why}") from error
 
     def wrap_tls(self, inner: asyncio.Protocol) -> asyncio.Protocol:
         """Return `inner` wrapped in TLS, or unchanged if no CA is set. Raises ConfigError."""
@@ -51,7 +59,7 @@ class Credentials(NamedTuple):
         return inner if context is None else Channel(inner, context, check_node_uri)
 
     def field(self, name: str) -> str:
-        """Return the value that `with_field` has added under `name`, or ""."""
+        """Return the value that `with_field` has added under `name`, or "". Plain credentials have none."""
         return ""
 
     @property
@@ -61,8 +69,14 @@ class Credentials(NamedTuple):
         return {"token": token} if token else {}
 
 
+ANONYMOUS = Credentials()
+
+
 class _WithFields(Credentials):
-    """Credentials with further fields for each of the client's handshakes, such as its zone (R126)."""
+    """Credentials with further fields for each of the client's handshakes, such as its zone (R126).
+
+    The fields are no part of the tuple, so they do not affect whether two credentials are equal.
+    """
 
     fields: dict[str, str]
 
@@ -84,9 +98,6 @@ def with_field(credentials: Credentials, name: str, value: str) -> Credentials:
     return extended
 
 
-ANONYMOUS = Credentials()
-
-
 def check_node_uri(uri: str) -> str:
     """Return "" if `uri`, from the server's certificate, identifies a node, otherwise the reason to reject it."""
     return "" if role_in(uri) == "node" else f"its certificate is not a node certificate ({uri or 'no kvnode URI'})"
@@ -95,16 +106,21 @@ def check_node_uri(uri: str) -> str:
 def find(ca: File = "", cert: File = "", key: File = "", token: str = "", *, known_ca: str = "") -> Credentials:
     """Build credentials from the arguments, falling back to the environment and then to `known_ca`.
 
+    The certificate, key and token count as one: the environment supplies them only if none of them is given.
     `known_ca` is the CA path from the cluster file. Raises InvalidRequest or ConfigError.
     """
     ca = os.fspath(ca) or os.environ.get("KVNODE_CA", "") or known_ca
     found = Credentials(ca, os.fspath(cert), os.fspath(key), os.fspath(token))
-    if not any(found[1:]):
-        cert, key, token = (os.environ.get(name, "") for name in VARIABLES[1:4])
-        found = Credentials(ca, cert, key, token or token_file_in("KVNODE_TOKEN_FILE"))
-    if any(found[1:]) and not found.ca:
+    if not found.has_identity:
+        found = Credentials(
+            ca,
+            cert=os.environ.get("KVNODE_CERT", ""),
+            key=os.environ.get("KVNODE_KEY", ""),
+            token=os.environ.get("KVNODE_TOKEN") or token_file_in("KVNODE_TOKEN_FILE"),
+        )
+    if found.has_identity and not found.ca:
         raise InvalidRequest("a certificate or a token requires TLS: pass ca=..., or set KVNODE_CA")
-    found.context()
+    found.context()  # reports unusable files now, and not at the first connection
     return found
 
 

@@ -164,12 +164,12 @@ class LockQueue:
         self._item: Item | None = None
         self._entries: list[_Entry] = []
         """The last known contents of the lock's queue, as (ticket, client) pairs parsed from `_item`."""
-        self._gone: dict[str, int] = {}
+        self._gone_up_to: dict[str, int] = {}
         """Maps each other client in the queue to a ticket (queue position).
 
         All of that client's waiters with this ticket or a lower one have left.
         """
-        self._last = 0
+        self._last_ticket = 0
         """The highest ticket (position in the lock's queue) that this client has taken."""
         self._served = 0
         self._latest_left = 0
@@ -287,15 +287,15 @@ class LockQueue:
 
     def _note_gone(self, *entries: _Entry) -> None:
         for ticket, client in entries:
-            self._gone[client] = max(ticket, self._gone.get(client, 0))
+            self._gone_up_to[client] = max(ticket, self._gone_up_to.get(client, 0))
 
     def _is_waiting(self, entry: _Entry) -> bool:
         if entry.client == self._client:
             return entry.ticket >= self._first_ticket()
-        return entry.ticket > self._gone.get(entry.client, 0)
+        return entry.ticket > self._gone_up_to.get(entry.client, 0)
 
     def _first_ticket(self) -> int:
-        return (self._waiters[0].ticket if self._waiters else 0) or self._last + 1
+        return (self._waiters[0].ticket if self._waiters else 0) or self._last_ticket + 1
 
     async def _read(self) -> Item | None:
         known = self._item
@@ -311,13 +311,15 @@ class LockQueue:
         also works if the reply to the write that added the ticket was lost.
         """
         self._item, self._entries = item, _parse_entries(item)
-        self._gone = {client: self._gone[client] for _, client in self._entries if client in self._gone}
+        self._gone_up_to = {
+            client: self._gone_up_to[client] for _, client in self._entries if client in self._gone_up_to
+        }
         ticket = max((ticket for ticket, client in self._entries if client == self._client), default=0)
-        if ticket > self._last:
+        if ticket > self._last_ticket:
             self._assign(ticket)
 
     def _assign(self, ticket: int) -> None:
-        self._last = ticket
+        self._last_ticket = ticket
         for waiter in self._waiters:
             waiter.ticket = waiter.ticket or ticket
         if self._waiters:
@@ -337,18 +339,18 @@ class LockQueue:
 
         This background task writes the queue's key, and renews the key that shows other clients that this one is alive.
         """
-        races = 0
+        conflicts = 0
         while self._waiters and self._failure is None and not self._is_withdrawn:
             self._changed.clear()
             try:
                 await self._write_presence()
                 if self._needs_ticket() or self._context.loop.time() >= self._queue_due_s:
                     await self._write_queue()
-                    races = 0
+                    conflicts = 0
                     continue
             except EtagMismatch:
-                await self._back_off_until_hand_over(races)
-                races += 1
+                await self._back_off_until_hand_over(conflicts)
+                conflicts += 1
                 continue
             except KvError as error:
                 if not is_transient(error) or self._context.pool.is_closed:
@@ -365,11 +367,11 @@ class LockQueue:
         with suppress(KvError):  # the keys will expire instead
             await self._clean_up()
 
-    async def _back_off_until_hand_over(self, races: int) -> None:
+    async def _back_off_until_hand_over(self, conflicts: int) -> None:
         """Back off, but not past a waiter's leaving, because the lock stays free until this task has published that."""
-        if races:
+        if conflicts:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_pause_s(races)):
+                async with asyncio.timeout(_pause_s(conflicts)):
                     while not self._blocks_successor():
                         self._changed.clear()
                         await self._changed.wait()
@@ -403,7 +405,7 @@ class LockQueue:
         """
         entries = [entry for entry in self._entries if self._is_waiting(entry)]
         if self._needs_ticket():
-            ticket = max([self._last, *(entry.ticket for entry in self._entries)]) + 1
+            ticket = max([self._last_ticket, *(entry.ticket for entry in self._entries)]) + 1
             if entries and entries[-1].client == self._client:
                 entries.pop()  # a successor needs only the last ticket of a run
             if len(entries) < min(ENTRIES_MAX, self._context.router.table.value_bytes_max // _ENTRY_BYTES_MAX):
@@ -430,11 +432,11 @@ class LockQueue:
 
     async def _clean_up(self) -> None:
         self._waiters.clear()  # those that remain have failed, or end with the process
-        for races in range(LEAVE_ATTEMPTS_MAX):
+        for conflicts in range(LEAVE_ATTEMPTS_MAX):
             with suppress(EtagMismatch):
                 await self._write_queue()
                 break
-            await _back_off(races)
+            await _back_off(conflicts)
         key = presence_key(self._lock, self._client)
         await self._store.delete(key, consistency="strong", concurrency="last-write")
 
@@ -458,17 +460,17 @@ def is_transient(error: KvError) -> bool:
     return error.retryable or isinstance(error, OutcomeUnknown | InternalError)
 
 
-async def _back_off(races: int) -> None:
-    """Sleep for a random time after a failed compare-and-swap; `races` is the number of failures just before it.
+async def _back_off(conflicts: int) -> None:
+    """Sleep for a random time after a failed compare-and-swap; `conflicts` is the number of failures just before it.
 
     The first failure causes no pause, because it usually means only that the cached queue was stale.
     """
-    if races:
-        await asyncio.sleep(_pause_s(races))
+    if conflicts:
+        await asyncio.sleep(_pause_s(conflicts))
 
 
-def _pause_s(races: int) -> float:
-    return runtime.fraction() * RACE_PAUSE_S * (1 << min(races, 6))
+def _pause_s(conflicts: int) -> float:
+    return runtime.fraction() * RACE_PAUSE_S * (1 << min(conflicts, 6))
 
 
 def _parse_entries(item: Item | None) -> list[_Entry]:

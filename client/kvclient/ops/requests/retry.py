@@ -115,8 +115,8 @@ class Failover:
         self._deaths: list[str] = []
         """Nodes whose connection broke while the request was pending."""
         self._was_lost = False
-        self._again: NodeConnection | None = None
-        self._last: KvError | None = None
+        self._overloaded_link: NodeConnection | None = None
+        self._last_error: KvError | None = None
         self.overdue: dict[NodeConnection, Late] = {}
         """Maps connections to their overdue attempts, which are still awaited after a retry on another node."""
         self.retry_until_deadline = False
@@ -127,18 +127,20 @@ class Failover:
         error = self._timeout(link) if link is not None and reply is EXPIRED else make_error(link, reply)
         # A node that is cut off reports all the others as missing, so another node's report says more.
         is_cut_off = link is not None and link.health.degraded == NO_QUORUM
-        if not (is_cut_off and isinstance(error, QuorumUnreachable) and isinstance(self._last, QuorumUnreachable)):
-            self._last = error
+        if not (
+            is_cut_off and isinstance(error, QuorumUnreachable) and isinstance(self._last_error, QuorumUnreachable)
+        ):
+            self._last_error = error
         if _log.isEnabledFor(logging.DEBUG):
             _log.debug("a request for %r did not succeed: %r", self._name.replace(b"\0", b"/").decode(), str(error))
-        self._again = None
+        self._overloaded_link = None
         self._was_lost = reply is LOST
         if link is not None:
             if isinstance(error, Overloaded):
                 self._overloads += 1
                 link.health.overloads += 1
                 link.hedges.policy.note_overload()
-                self._again = link
+                self._overloaded_link = link
             else:
                 self._refusals[link.name] = self._refusals.get(link.name, 0) + 1
             if reply is LOST and link.has_died:
@@ -151,8 +153,12 @@ class Failover:
 
     def _timeout(self, link: NodeConnection) -> KvError:
         """Return the error for a timeout at `link`, whose node may be healthy and waiting for another replica."""
-        if isinstance(self._last, QuorumUnreachable):  # that report may name `link` before this client suspects it
-            return DeadlineExceeded(f"the request timed out at {link.name}, after an attempt failed with: {self._last}")
+        if isinstance(
+            self._last_error, QuorumUnreachable
+        ):  # that report may name `link` before this client suspects it
+            return DeadlineExceeded(
+                f"the request timed out at {link.name}, after an attempt failed with: {self._last_error}"
+            )
         suspects = self.suspects()
         if not suspects and (stall := link.stalls.describe()):  # nothing points to a node
             return DeadlineExceeded(f"the request timed out; {stall}")
@@ -183,19 +189,19 @@ class Failover:
             left_s = self._deadline_s - context.loop.time()
             if left_s <= 0:
                 raise context.pool.stalls.explain(self._deadline_error())
-            if (again := self._overloaded()) is not None:
+            if (overloaded := self._link_to_retry()) is not None:
                 await self._back_off(left_s)
-                self._again = None
-                if again.is_usable:
-                    return again
+                self._overloaded_link = None
+                if overloaded.is_usable:
+                    return overloaded
                 continue
-            link, refusals = self._best()
+            link, refusals = self._least_refusing()
             if link is None:
                 await context.pool.wait_for_node(min(left_s, PAUSE_S) if self.overdue else left_s)
             elif refusals == 0 or paused:
                 return link
-            elif refusals >= REFUSALS_MAX and not self.retry_until_deadline and self._last is not None:
-                raise self._last
+            elif refusals >= REFUSALS_MAX and not self.retry_until_deadline and self._last_error is not None:
+                raise self._last_error
             else:
                 await asyncio.sleep(min(left_s, PAUSE_S * (0.5 + runtime.fraction() / 2)))
                 paused = True
@@ -207,18 +213,19 @@ class Failover:
         has_time = 2 * pause_s <= left_s
         if has_time or self.retry_until_deadline:
             await asyncio.sleep(min(left_s, pause_s))  # meanwhile, an overdue attempt may be rejected too
-        if not (has_time or self.retry_until_deadline) and self._last is not None:
-            raise self._last
+        if not (has_time or self.retry_until_deadline) and self._last_error is not None:
+            raise self._last_error
 
-    def _overloaded(self) -> NodeConnection | None:
-        again = self._again
-        if again is None or self.retry_until_deadline or self._last is None:
-            return again
-        if self._overloads > OVERLOADS_MAX or again.health.is_overloaded(again.requests.count):
-            raise self._last
-        return self._again
+    def _link_to_retry(self) -> NodeConnection | None:
+        """Return the connection that has just reported overload, if any. Raises that error if a retry is futile."""
+        overloaded = self._overloaded_link
+        if overloaded is None or self.retry_until_deadline or self._last_error is None:
+            return overloaded
+        if self._overloads > OVERLOADS_MAX or overloaded.health.is_overloaded(overloaded.requests.count):
+            raise self._last_error
+        return overloaded
 
-    def _best(self) -> tuple[NodeConnection | None, int]:
+    def _least_refusing(self) -> tuple[NodeConnection | None, int]:
         router = self._context.router
         links = router.owners(router.table.partition(self._name)) or router.others()
         links = [link for link in links if link not in self.overdue or self.overdue[link].reply.done()]
@@ -229,12 +236,14 @@ class Failover:
 
     def _deadline_error(self) -> KvError:
         pool = self._context.pool
-        if self._last is None or (isinstance(self._last, NotConnected) and pool.outage.failures and not pool.links):
+        if self._last_error is None or (
+            isinstance(self._last_error, NotConnected) and pool.outage.failures and not pool.links
+        ):
             return pool.outage.timeout_error()
-        if isinstance(self._last, NotConnected | DeadlineExceeded):
-            return self._last
-        error = DeadlineExceeded(f"timed out; the last error was: {self._last}")
-        error.__cause__ = self._last
+        if isinstance(self._last_error, NotConnected | DeadlineExceeded):
+            return self._last_error
+        error = DeadlineExceeded(f"timed out; the last error was: {self._last_error}")
+        error.__cause__ = self._last_error
         return error
 
     # -- hedging
@@ -267,11 +276,11 @@ class Failover:
         latest = tasks.as_future(work)
         try:
             while True:
-                if (won := self._collect(on_earlier)) is not None:
+                if (won := self._find_winner(on_earlier)) is not None:
                     return won
                 if latest.done():
                     return latest.result()
-                await asyncio.wait([latest, *self._awaited()], return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait([latest, *self._pending_replies()], return_when=asyncio.FIRST_COMPLETED)
         finally:
             discard(latest)
 
@@ -281,16 +290,16 @@ class Failover:
         The callback `on_earlier` decides whether a reply is a success. Return the first successful attempt, or None if
         all fail.
         """
-        while (won := self._collect(on_earlier)) is None and (awaited := self._awaited()):
-            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        while (won := self._find_winner(on_earlier)) is None and (pending := self._pending_replies()):
+            await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
         return won
 
     async def pause_for_earlier(self) -> None:
         """Give the earlier attempts that are still pending a moment to end."""
-        if awaited := self._awaited():
-            await asyncio.wait(awaited, timeout=min(PAUSE_S, (self._deadline_s - self._context.loop.time()) / 2))
+        if pending := self._pending_replies():
+            await asyncio.wait(pending, timeout=min(PAUSE_S, (self._deadline_s - self._context.loop.time()) / 2))
 
-    def _collect(self, on_earlier: Callable[[Reply], bool]) -> Won | None:
+    def _find_winner(self, on_earlier: Callable[[Reply], bool]) -> Won | None:
         for link, late in list(self.overdue.items()):
             if late.reply.done() and not late.reply.cancelled():
                 del self.overdue[link]
@@ -298,7 +307,7 @@ class Failover:
                     return Won(link, late.reply.result())
         return None
 
-    def _awaited(self) -> list[asyncio.Future[Any]]:
+    def _pending_replies(self) -> list[asyncio.Future[Any]]:
         return [late.reply for late in self.overdue.values() if not late.reply.done()]
 
     def note_answer(self) -> None:

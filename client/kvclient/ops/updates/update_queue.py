@@ -273,17 +273,17 @@ class _KeyQueue:
             if call.raised is not None:
                 call.end(call.raised)
             elif stored is None:
-                stored = Item(call.key, version, call.made, expiries[call], issued_at_ms)
+                stored = Item(call.key, version, call.content, expiries[call], issued_at_ms)
                 call.end(stored)
             else:
                 earlier_version = version_before(version, later_calls)
-                call.end(Item(call.key, earlier_version, call.made, expiries[call], issued_at_ms))
+                call.end(Item(call.key, earlier_version, call.content, expiries[call], issued_at_ms))
         self._remember_item(stored)
 
     def _retry_after_conflict(self, batch: list[Update], conflict: EtagMismatch) -> None:
         """Queue a batch again, to start from the item that another client has written."""
         for call in batch:
-            call.lose(conflict)
+            call.note_conflict(conflict)
         self._requeue(batch)
         self._remember_item(conflict.current)
         self._yielding.lose()
@@ -311,6 +311,6 @@ def _assign_ids(calls: list[Update], operation_id: OperationId) -> None:
     """
     for call in calls:
         if _has_ended_unsent(call):
-            raise call.late()
+            raise call.timeout_error()
     for part, call in enumerate(calls, 1):
         call.operation_id = operation_id._replace(part=LAST_PART if call is calls[-1] else part)

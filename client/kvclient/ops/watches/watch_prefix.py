@@ -223,7 +223,7 @@ class PrefixWatch[V = Any]:
 
     async def _idle(self) -> None:
         """Wait until a scan or a read may be due."""
-        if not self._subscriptions.hints:
+        if not self._subscriptions.reported:
             expiry_s = min(_CLOCK_S, (self._expiries.first_ms - self._now_ms()) / 1000) if self._expiries else inf
             retry_s = self._retry_s if self._postponed else inf
             await self._wait(min(self._next_scan_s(), retry_s, self._loop.time() + expiry_s))
@@ -293,18 +293,18 @@ class PrefixWatch[V = Any]:
     def _keys_to_read(self) -> list[str]:
         """Return the next batch of keys that may have changed or expired since the watch last read them."""
         unread = self._unread
-        hints = self._subscriptions.hints
+        reported = self._subscriptions.reported
         if self._postponed and self._retry_s <= self._loop.time():
             unread.update(self._postponed)
             self._postponed.clear()
         if self._expiries:
             unread.update(dict.fromkeys(self._expiries.pop_due(self._now_ms()), False))
-        # Hints are compared only now, because a read that was in flight when they arrived may have changed the table.
-        for key in list(islice(hints, BATCH_KEYS if len(unread) < BATCH_KEYS else 0)):
-            hint = hints.pop(key)
-            is_changed = hint != self._versions.get(key, NO_VERSION)
+        # Reports are compared only now, because a read in flight when they arrived may have changed the table.
+        for key in list(islice(reported, BATCH_KEYS if len(unread) < BATCH_KEYS else 0)):
+            version = reported.pop(key)
+            is_changed = version != self._versions.get(key, NO_VERSION)
             if is_changed and key != self._hidden and not is_queue_key(key):
-                unread[key] = key not in unread and version_timestamp_ms(Version(hint)) != 0
+                unread[key] = key not in unread and version_timestamp_ms(Version(version)) != 0
         return list(islice(unread, BATCH_KEYS))
 
     async def _read_keys(self, keys: list[str]) -> None:

@@ -132,7 +132,7 @@ class CallObserver:
         def on_applied(base: Item | None, earlier: bytes) -> None:
             nonlocal replaced
             replaced = {"saw": short_value(earlier)} if earlier else {"found": base}
-            pending.amend(value=short_value(call.made))
+            pending.amend(value=short_value(call.content))
 
         call.on_applied = on_applied
         try:

@@ -118,7 +118,7 @@ class KeyStates:
 
     def stale_in_listing(self, store: Store, prefix: str, options: Arguments, *, values: bool) -> Stale | None:
         """Return the last written key that a scan or count may find in an earlier state. Raises KvError."""
-        plan = store._listing(options.get("complete"))
+        plan = store._listing_plan(options.get("complete"))
         glob = Glob(options.get("match") or "*")
         after = options.get("after") or ""
         before = options.get("before")

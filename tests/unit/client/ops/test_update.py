@@ -11,7 +11,7 @@ import pytest
 
 import kvclient
 from kvclient import runtime
-from kvclient.ops.updates import update, update_queue
+from kvclient.ops.updates import exactly_once, update_queue
 from kvnode.server import messages as m
 
 
@@ -364,7 +364,7 @@ async def test_an_exception_during_the_retry_of_an_applied_update_is_outcome_unk
 async def test_a_retry_that_times_out_is_not_reported_as_not_applied(
     cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(update, "RACE_PAUSE_S", 0.1)
+    monkeypatch.setattr(exactly_once, "RACE_PAUSE_S", 0.1)
     monkeypatch.setattr(runtime, "fraction", lambda: 1.0)
     operation = kv.new_operation_id()
     node = cluster.primary("n")
