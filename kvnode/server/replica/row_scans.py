@@ -111,6 +111,10 @@ class RowScans:
             return False
         return not self._deltas.held or key not in self._deltas.held
 
+    def are_cached(self, keys: list[bytes]) -> bool:
+        """Return whether all `keys` have registers, so that looking them up reads no row."""
+        return all(key in self._cache for key in keys)
+
     def plain_value(self, key: bytes) -> bytes:
         """Return the value of a key's register, which may have expired, or empty bytes if a scan needs more of it.
 

@@ -94,7 +94,7 @@ async def _to_delete(
     disputed = [key for key, headers in copies.items() if key not in page or len(set(headers)) > 1]
     doubtful = {}
     for key in disputed:
-        version = _newest(set(copies[key]))
+        version = _newest(copies[key])
         if version != NO_VERSION and own.is_ordered:
             own.note(key, version)
         if key in page:
@@ -137,7 +137,7 @@ async def _needs_delete(own: OwnWrites, exists: Exists, listed: dict[str, Versio
 def _may_be_deleted(own: OwnWrites, key: str, headers: list[bytes]) -> bool:
     """Return whether the listed `headers` of `key` may predate this client's delete, as just after a transaction."""
     if own.is_ordered:
-        return (seen := own.version(key)) != NO_VERSION and seen > _newest(set(headers))
+        return (seen := own.version(key)) != NO_VERSION and seen > _newest(headers)
     return not headers or any(header.startswith(UNDECIDED_MARK) for header in headers)
 
 
@@ -150,9 +150,9 @@ def _is_just_written(headers: list[bytes], newest: Version, replicas: int) -> bo
     return len(headers) == replicas and not any(header.startswith(marked) for header in headers)
 
 
-def _newest(headers: set[bytes]) -> Version:
-    visible = [header.removeprefix(UNDECIDED_MARK) for header in headers]
-    return max((body_version(header) for header in visible if header), default=NO_VERSION)
+def _newest(headers: list[bytes]) -> Version:
+    """Return the greatest version in `headers`, each of which starts with its version or has none."""
+    return body_version(max([header.removeprefix(UNDECIDED_MARK) for header in headers], default=b""))
 
 
 async def _listed_by(
