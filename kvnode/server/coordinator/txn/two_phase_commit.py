@@ -215,6 +215,7 @@ class Transactions:
         """Run a transaction from the prewrites to the resolution of its intents, and reply to the client."""
         if work.mutate.attempt == 1 and (body := (yield from self._sure_conflict(rpc, work))) is not None:
             request.reply(m.ConflictAt(request.number, 0, body))
+            return
         # A former replica of the primary would lock the secondaries, and then be unable to commit.
         if not may_continue(self._peers.view, request, placement):
             return
