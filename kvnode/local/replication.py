@@ -39,10 +39,10 @@ class Replication:
     def applied_to(self, config: Config) -> Config:
         """Return `config` with these values. The caller must validate the result.
 
-        A value applies to the default store, and to each store that shares the value that it replaces. Two stores share
-        R if both have its default, although that depends on their W. Configured values are lowered as far as necessary:
-        N to the number of nodes, and W and R to N. R follows a change between a number and "majority" for W, if it has
-        its default. Raises ConfigError if R cannot be "majority".
+        A value applies to the default store, and to each store that shares the value that it replaces. An R above 1
+        replaces both 1 and "majority", because either can be a store's default. Configured values are lowered as far as
+        necessary: N to the number of nodes, and W and R to N. R follows a change between a number and "majority" for W,
+        if it has its default. Raises ConfigError if R cannot be "majority".
         """
         default = config.stores[DEFAULT_STORE]
 
@@ -52,18 +52,15 @@ class Replication:
             if replicas != store.replicas:
                 store = store.with_quorums(replicas, q1=0, q2=0)
             w = given.get("w", store.w)
-            if isinstance(self.r, int) and _has_default_r(store) and _has_default_r(default):
+            if isinstance(self.r, int) and self.r > 1 and {store.r, default.r} == {1, MAJORITY}:
                 given["r"] = self.r
-            r = given.get("r", default_r({"w": w}) if _has_default_r(store) else store.r)
+            has_default_r = store.r == default_r({"w": store.w})
+            r = given.get("r", default_r({"w": w}) if has_default_r else store.r)
             if r == MAJORITY and w != MAJORITY and store.name == DEFAULT_STORE:
                 raise ConfigError(f"-r majority needs -w majority, but W is {w}; give both, or a number for -r")
             return replace(store, w=w, r=r)
 
         return replace(config, stores={name: changed(store) for name, store in config.stores.items()})
-
-
-def _has_default_r(store: StoreConfig) -> bool:
-    return store.r == default_r({"w": store.w})
 
 
 AS_CONFIGURED = Replication()

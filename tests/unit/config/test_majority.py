@@ -110,8 +110,15 @@ def test_the_default_of_r_follows_the_option_for_w():
     assert r_of(Replication(w="majority", r=1).applied_to(classic)) == {1}
 
 
-def test_the_option_for_r_applies_to_a_store_that_states_only_its_w():
-    file = parse(NODES + "[stores.cache]\nw = 1\n[stores.own]\nr = 3", Path())
+def test_a_reload_keeps_the_r_that_the_options_have_given_each_store():
+    file = parse(NODES + '[stores.default]\nw = 1\n[stores.safe]\nw = "majority"', Path())
+    for option in (Replication(r=1), Replication(r=2)):
+        assert of_options(file, None, option, ()).for_reload(file).stores == option.applied_to(file).stores
+
+
+@pytest.mark.parametrize("setting", ["w = 1", 'consistency = "eventual"'])
+def test_the_option_for_r_applies_to_a_store_with_another_default_for_it(setting):
+    file = parse(NODES + f"[stores.cache]\n{setting}\n[stores.own]\nr = 3", Path())
     changed = Replication(r=2).applied_to(file).stores
     assert {name: store.r for name, store in changed.items()} == {"default": 2, "cache": 2, "own": 3}
 
