@@ -38,15 +38,15 @@ from scripts.benchmarks import callgrind
 COMPONENTS = ("client", "coordinator", "replica", "log", "timers")
 CLIENT, COORDINATOR, REPLICA, LOG, TIMERS = range(len(COMPONENTS))
 WORKLOADS = (
-    "strong-put", "strong-get", "quorum-put", "quorum-get", "eventual-put", "default-put", "default-get", "new-put",
-    "idle",
+    "strong-put", "strong-get", "quorum-put", "quorum-get", "eventual-put", "eventual-get", "default-put",
+    "default-get", "new-put", "idle",
 )  # fmt: skip
 IDLE_S = 4
-_STORES: dict[str, Consistency] = {
+_STORES: dict[str, Consistency | None] = {
     "strong": "strong",
     "quorum": "quorum",
     "eventual": "eventual",
-    "default": "eventual",
+    "default": None,
 }
 _DYNAMO_STORES = {name: StoreConfig(name, w=1) for name in ("quorum", "eventual")}
 """Without a number for `w`, the puts of these stores would be strong."""
