@@ -31,7 +31,7 @@ _HORIZON_MS: Final = 7 * 86_400_000
 """A key that is due later is left to a rebuild, so that the entry of a long TTL does not outlast a delete."""
 _REBUILD_S: Final = 6 * 3600.0
 WALK_AFTER_S: Final = 1.0
-"""A walk for missing keys waits this long, because it would miss a new row that is on its way to the disk."""
+"""A walk for missing keys waits this long, so that it also covers the changes of roles that soon follow."""
 _FLUSH_S: Final = 1.0
 
 

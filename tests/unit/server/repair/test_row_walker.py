@@ -93,6 +93,17 @@ def test_every_row_is_delivered_once_per_walk(rows: int) -> None:
     assert bench.listener.keys == bench.other.keys == bench.keys
 
 
+def test_a_walk_over_all_rows_waits_for_those_on_their_way_to_the_disk() -> None:
+    """The purge drops the older entries of its index after such a walk, so it would forget a row that is missed."""
+    bench = Bench(3)
+    new = b"\0\0default\0new"
+    bench.engine.put(new, TOMBSTONE, sync=False, callback=None)
+    bench.run(5.0)
+    bench.store([], TOMBSTONE)  # the slow disk completes its write
+    bench.run(1.0)
+    assert bench.listener.keys == sorted([*bench.keys, new])
+
+
 def test_the_walk_starts_after_a_delay_and_repeats_after_a_pause() -> None:
     bench = Bench(3)
     bench.walker.tick(0.5, is_idle=True)
@@ -263,11 +274,11 @@ def test_the_first_walk_finds_the_long_runs_of_tombstones_in_each_partition() ->
 
 
 def test_a_key_whose_value_is_on_its_way_to_the_disk_is_left_out_of_a_gap() -> None:
-    bench = Bench(40, partitions=1)
-    bench.store(bench.keys, TOMBSTONE)
+    bench = Bench(40, partitions=1).after_first_walk()
+    bench.delete(bench.keys)
     new = bench.keys[20] + b"x"
     bench.engine.put(new, row(3), sync=True, callback=None)
-    bench.run(1.0)
+    bench.run(3.0)
     assert bench.in_gaps() == bench.keys
     assert not bench.registers.gaps.partitions[new[:2]].end_of(new)
 
