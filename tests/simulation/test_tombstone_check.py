@@ -81,6 +81,15 @@ def test_a_replica_goes_back_only_from_a_settled_tombstone_to_a_placeholder(sett
         replicas.oracle.on_local_read(2, KEY, version, is_recovered=True, is_watch=False)
 
 
+@pytest.mark.parametrize("number", [1, 3], ids=["deleted", "later"])
+def test_a_placeholder_may_hide_only_a_value_that_the_settled_tombstone_has_superseded(number) -> None:
+    replicas = Replicas()
+    replicas.settle(settled=1)
+    replicas.oracle.on_own_write(2, KEY, committed(number, b"\0value").committed.version)
+    with nullcontext() if number == 1 else pytest.raises(Violation, match="went backwards"):
+        replicas.oracle.on_local_read(2, KEY, ABSENT_VERSION, is_recovered=True, is_watch=False)
+
+
 @after_a_tombstone
 def test_only_a_placeholder_may_start_the_records_again_after_a_settled_tombstone(settled, version, is_allowed) -> None:
     """R38: a transaction's intent needs a record, and must not spread a settled tombstone again."""
