@@ -8,7 +8,8 @@ An exported line imports back byte for byte. Each line is an object with "key" a
     "siblings"  concurrently written values, oldest first: a list of objects with one of the fields above
 
 Optional fields are "store" and "expires_at" (a time, or null for never). A backup adds "created_at", a header line and
-a summary line (see `archive`), and `kvnode scan --json` adds "etag"; an import ignores all of these.
+a summary line (see `archive`), and `kvnode scan --json` adds "etag"; an import ignores all of these. That command also
+repeats the latest sibling as the line's own value.
 """
 
 from __future__ import annotations
@@ -191,6 +192,8 @@ def parse_line(fields: dict[str, Any], text: str, advice: str = "") -> Line | No
         return None
     _check_fields(fields, advice)
     *older, value = _parse_siblings(fields, text) if "siblings" in fields else [parse_content(fields, text)]
+    if "siblings" in fields and not fields.keys().isdisjoint(CONTENTS):
+        _check_latest(parse_content(fields, text), value)
     return Line(fields["key"], value, fields.get("store", ""), parse_expiry(fields), tuple(older))
 
 
@@ -224,7 +227,8 @@ def _truncated_int(digits: str) -> int:
 def _check_fields(fields: dict[str, Any], advice: str) -> None:
     if INCOMPLETE in fields:
         raise InvalidRequest(f"the export is incomplete ({fields[INCOMPLETE]!s:.200}); run the export again")
-    is_known = LINE_FIELDS.issuperset(fields) and sum(name in fields for name in (*CONTENTS, "siblings")) == 1
+    contents = sum(name in fields for name in CONTENTS)
+    is_known = LINE_FIELDS.issuperset(fields) and (contents == 1 or (contents == 0 and "siblings" in fields))
     if not is_known or not isinstance(fields.get("store", ""), str) or "key" not in fields:
         is_entry = "key" in fields and not fields.keys().isdisjoint((*CONTENTS, "siblings"))
         hint = "" if is_entry else advice
@@ -257,6 +261,13 @@ def _parse_siblings(fields: dict[str, Any], text: str) -> list[bytes | RawJson]:
         own, at = raw_json_at(written, written.index("{", at))
         found.append(parse_content(each, own))
     return found
+
+
+def _check_latest(own: bytes | RawJson, latest: bytes | RawJson) -> None:
+    """Refuse a line whose own value was edited, because only its siblings are stored."""
+    shown = [each if isinstance(each, bytes) else _on_one_line(each).strip() for each in (own, latest)]
+    if shown[0] != shown[1]:
+        raise InvalidRequest('the line\'s value differs from the last of its "siblings"; remove one of the two fields')
 
 
 def parse_content(fields: dict[str, Any], text: str) -> bytes | RawJson:

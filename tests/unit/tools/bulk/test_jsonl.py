@@ -29,6 +29,12 @@ def item(key: str, value: object) -> Item:
     return Item(key, VERSION, encode(value), 0, 1)
 
 
+def item_with_siblings(values: list[object]) -> Item:
+    dots = {(Actor(bytes(16)), at): ("", (at, encode(value))) for at, value in enumerate(values, 1)}
+    state = encode_state(State(TAG_SIBLINGS, {Actor(bytes(16)): len(values)}, dots))
+    return Item("k", VERSION, encode(values[-1]), 0, 1, None, state)
+
+
 def dumped(stored: Item, **message: Any) -> str:
     return jsonl.dump(stored, jsonl.json_text(stored), **message)
 
@@ -90,11 +96,15 @@ def test_a_line_includes_expiry_and_store_only_where_needed() -> None:
 
 @given(st.lists(JSON | st.binary(), min_size=2, max_size=4))
 def test_all_siblings_round_trip_byte_for_byte(values: list[object]) -> None:
-    dots = {(Actor(bytes(16)), at): ("", (at, encode(value))) for at, value in enumerate(values, 1)}
-    state = encode_state(State(TAG_SIBLINGS, {Actor(bytes(16)): len(values)}, dots))
-    line = jsonl.parse(dumped(Item("k", VERSION, encode(values[-1]), 0, 1, None, state)).encode())
+    line = jsonl.parse(dumped(item_with_siblings(values)).encode())
     assert line is not None
     assert [encode(value) for value in (*line.older, line.value)] == [encode(value) for value in values]
+
+
+@pytest.mark.parametrize("latest", [{"a": [2]}, b"\xff", RawJson(" [1,\n2]\n")])
+def test_the_json_of_a_scan_imports_with_all_its_siblings(latest: object) -> None:
+    found = item_with_siblings([1, latest])
+    assert jsonl.parse(jsonl.item_json(found).encode()) == jsonl.parse(jsonl.dump_all("", [found])[0])
 
 
 def test_an_item_as_json_is_one_object_with_its_times() -> None:
@@ -159,7 +169,9 @@ def test_a_blank_line_is_skipped(raw: bytes) -> None:
         (b'{"key": "k", "json": {}}', "must be a string"),
         (b'{"key": "k", "value": 1, "json": "1"}', "nothing else"),
         (b'{"key": "k", "value": 1, "store": 1}', "nothing else"),
-        (b'{"key": "k", "value": 1, "siblings": [{"value": 1}]}', "nothing else"),
+        (b'{"key": "k", "value": 1, "json": "1", "siblings": [{"value": 1}]}', "nothing else"),
+        (b'{"key": "k", "value": 1, "siblings": [{"value": 1}, {"value": 2}]}', "differs from the last"),
+        (b'{"key": "k", "value": "a b", "siblings": [{"value": 1}, {"value": "ab"}]}', "differs from the last"),
         *(
             (b'{"key": "k", "siblings": %s}' % siblings, "must be a list of")
             for siblings in (b"[]", b"{}", b"1", b"[1]", b"[{}]", b'[{"key": 1}]', b'[{"value": 1, "json": "1"}]')
