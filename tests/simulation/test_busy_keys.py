@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import statistics
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from unittest import mock
 
 import pytest
 
 import kvclient
+from kvclient.ops.transactions import commit_queue
 from kvclient.testing import Simulation, Simulator
 from kvnode.config import local
 from scripts.harness.simulator.mutants import overload as mutants
@@ -99,6 +102,20 @@ def test_transactions_that_cannot_share_keep_their_rate_and_most_of_the_excess_i
     assert load.rate >= 0.8 * best.rate
     assert {(error.outcome, "'stock'" in str(error)) for error, _ in load.errors} == {("not applied", True)}
     assert statistics.median(took_s for _, took_s in load.errors) < TIMEOUT_S / 10
+
+
+@pytest.mark.patches
+def test_a_commit_does_not_go_through_all_the_waiting_calls_that_cannot_share_it() -> None:
+    calls = 100
+
+    async def scenario(sim: Simulation) -> None:
+        async with kvclient.connect(timeout=60) as kv:
+            await kv.put("stock", calls)
+            await asyncio.gather(*(order_alone(kv, number) for number in range(calls)))
+
+    with mock.patch.object(commit_queue, "heapq", wraps=heapq) as heap:
+        Simulator(local(3))(scenario, seeds=1)
+    assert calls < heap.heappop.call_count < 10 * calls
 
 
 def test_a_client_with_a_full_queue_does_not_starve_another() -> None:

@@ -20,6 +20,7 @@ import asyncio
 import copy
 import heapq
 from contextlib import suppress
+from itertools import chain
 from typing import Final
 
 from kvclient.errors import EtagMismatch, KvError, OutcomeUnknown, Overloaded
@@ -45,6 +46,9 @@ COMPANIONS_WAIT_S_MIN: Final = 0.25
 BACKLOG_COMMITS: Final = 3
 """If a call still waits after this many commits, they were as large as they could be, and so show the key's rate."""
 
+type _Heap = list[tuple[float, int, Seat]]
+"""A heap of (time at which the call began, ticket, seat). It may still list calls that no longer wait."""
+
 
 class _Withdrawn(KvError):
     """A batch is not sent, because it has the writes of a call that has ended. The other members run again."""
@@ -64,8 +68,9 @@ class CommitQueue:
         self._seats: dict[Seat, None] = {}
         """All calls, in the order in which they joined."""
         self._tickets = 0
-        self._waiting: list[tuple[float, int, Seat]] = []
-        """A heap of (time at which the call began, ticket, seat). It may still list calls that no longer wait."""
+        self._waiting: _Heap = []
+        self._waiting_for_head: _Heap = []
+        """The calls that need a batch without members. In one heap, each batch would have to pass over all of them."""
         self._holder: Seat | None = None
         self._readers: set[Seat] = set()
         """The calls that have passed their turn in the current batch, and have yet to come back."""
@@ -141,7 +146,8 @@ class CommitQueue:
             return
         seat.become(State.WAITING)
         self._tickets += 1
-        heapq.heappush(self._waiting, (order_s, self._tickets, seat))
+        heap = self._waiting_for_head if seat.needs_head else self._waiting
+        heapq.heappush(heap, (order_s, self._tickets, seat))
         self._changed.set()
 
     def step_aside(self, seat: Seat) -> None:
@@ -154,7 +160,7 @@ class CommitQueue:
 
     def pass_turn_to_read(self, seat: Seat) -> None:
         """Let the next call run while this one reads from the nodes. The batch waits for it while it is open."""
-        if seat is self._holder and self._is_open and self._waiting and not (seat.is_alone or seat.goes_first):
+        if seat is self._holder and self._is_open and self._next_in_line() and not seat.needs_head:
             self.step_aside(seat)
             self._readers.add(seat)
 
@@ -197,7 +203,7 @@ class CommitQueue:
 
     async def _serve(self) -> None:
         while True:
-            while self._holder is not None or not self._has_waiting():
+            while self._holder is not None or not self._next_in_line():
                 await self._next_change()
             await self._pause()
             began_s = self._loop.time()
@@ -223,10 +229,13 @@ class CommitQueue:
         self._changed.clear()
         await self._changed.wait()
 
-    def _has_waiting(self) -> bool:
-        while self._waiting and self._waiting[0][2].state is not State.WAITING:
-            heapq.heappop(self._waiting)
-        return bool(self._waiting)
+    def _next_in_line(self) -> _Heap:
+        """Return the heap that starts with the oldest call that could join the batch, or an empty one."""
+        heaps = [self._waiting] if self._members else [self._waiting, self._waiting_for_head]
+        for heap in heaps:
+            while heap and heap[0][2].state is not State.WAITING:
+                heapq.heappop(heap)
+        return min(filter(None, heaps), key=lambda heap: heap[0], default=[])
 
     async def _read_shared_keys(self) -> dict[bytes, bytes]:
         """Read the busy key and its companions. A call that needs a key whose read fails gets the error by its own."""
@@ -243,28 +252,30 @@ class CommitQueue:
     async def _fill(self) -> bool:
         """Give out turns until the batch closes. Return whether all calls that waited at its start have had one."""
         last_ticket = self._tickets  # each newcomer could add a round trip, in which yet another arrives
-        passed_over: list[tuple[float, int, Seat]] = []
+        passed_over: _Heap = []
         self._is_open = True
         self._readers.clear()
         timer = self._loop.call_later(min(max(self.key.commit_s, OPEN_S_MIN), OPEN_S_MAX), self.close_batch)
         try:
             while self._is_open:
-                if self._holder is not None or (self._readers and not self._has_waiting()):
+                heap = self._next_in_line()
+                if self._holder is not None or (self._readers and not heap):
                     await self._next_change()
-                elif not self._has_waiting():
+                elif not heap:
                     self._is_open = False
                 else:
-                    entry = heapq.heappop(self._waiting)
+                    entry = heapq.heappop(heap)
                     seat = entry[2]
-                    if seat.ticket > last_ticket or (self._members and (seat.is_alone or seat.goes_first)):
+                    if seat.ticket > last_ticket or (self._members and seat.needs_head):
                         passed_over.append(entry)
                     else:
                         self._give_turn(seat)
         finally:
             timer.cancel()
         for entry in passed_over:
-            heapq.heappush(self._waiting, entry)
-        return not any(seat.state is State.WAITING and seat.ticket <= last_ticket for _, _, seat in self._waiting)
+            heapq.heappush(self._waiting_for_head if entry[2].needs_head else self._waiting, entry)
+        left = chain(self._waiting, self._waiting_for_head)
+        return not any(seat.state is State.WAITING and seat.ticket <= last_ticket for _, _, seat in left)
 
     def _give_turn(self, seat: Seat) -> None:
         # Under overload, each turn would otherwise go to a call whose time is nearly up, and none would finish.

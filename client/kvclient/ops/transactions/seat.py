@@ -69,6 +69,11 @@ class Seat:
         """The loop time at which the call's timeout ends."""
         return self.began_s + self.timeout_s
 
+    @property
+    def needs_head(self) -> bool:
+        """Whether the call can have the turn only in a batch without members."""
+        return self.is_alone or self.goes_first
+
     def become(self, state: State) -> None:
         """Change the state, and wake the call."""
         self.state = state
