@@ -193,7 +193,8 @@ def _send(link: Link, reply: m.PurgeReply) -> None:
 
 
 def _refuse_former_step(link: Link, batch: m.PurgeBatch) -> None:
-    link.send(m.Refused(batch.number, codes.OVERLOADED, "this node purges nothing until the upgrade is complete"))
+    # OVERLOADED would tell the sender that this node misses writes, and it would never catch up during an upgrade.
+    link.send(m.Refused(batch.number, codes.BUSY, "this node purges nothing until the upgrade is complete"))
 
 
 def _ignore(link: Link, message: m.PurgeBehind) -> None:

@@ -116,6 +116,16 @@ def test_a_step_of_the_last_release_is_refused_and_changes_nothing():
     assert replica.world.register(replica.at, "k").latest == before
 
 
+def test_refusing_a_step_of_the_last_release_does_not_make_the_replica_seem_to_miss_writes():
+    # The sender would make a hint of each later write, and deliver none while its purge retries.
+    replica = Replica()
+    world, primary = replica.world, replica.world.hosts[replica.primary].node
+    world.post(replica.primary, replica.at, m.PurgeBatch(-256, EPOCH, 0, [(replica.key, replica.deleted_at)]))
+    world.run()
+    primary.hints.on_refused(primary.peers.nodes[replica.at].link, replica.replies.messages[0][2])
+    assert not primary.peers.nodes[replica.at].refuses_until_s
+
+
 def test_a_removal_that_finds_a_new_write_leaves_it_on_disk():
     replica = Replica()
     replica.send(m.PURGE_PROMISE, m.PURGE_SETTLE)
