@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 from langgraph.checkpoint.base import (
@@ -31,6 +31,7 @@ from kvclient.integrations.langgraph._history import delta_history, large_values
 from kvclient.integrations.langgraph._pruning import delete_runs, keep_latest
 from kvclient.integrations.langgraph._records import (
     CHECKPOINTS,
+    PAGE_MIN,
     UNREADABLE,
     WRITES,
     Blob,
@@ -87,7 +88,11 @@ class KvnodeSaver(BaseCheckpointSaver):
 
     def get_tuple(self, config: Config) -> CheckpointTuple | None:
         """Return the checkpoint that `config` names, or the latest of its thread and namespace, or None."""
-        return next(filter(None, map(self._to_tuple, self._candidates(config))), None)
+        for saved in self._candidates(config):
+            tasks = [item for _, item in self._records.task_items(saved.place, [saved.id])]
+            if (loaded := self._to_tuple(saved, tasks)) is not None:
+                return loaded
+        return None
 
     def list(
         self,
@@ -99,9 +104,12 @@ class KvnodeSaver(BaseCheckpointSaver):
     ) -> Iterator[CheckpointTuple]:
         """Iterate over the checkpoints that `config` selects and whose metadata contains `filter`, latest first."""
         keys = self._select(config["configurable"] if config else {}, before and get_checkpoint_id(before))
-        found = self._records.read(keys)
-        matching = (saved for saved in found if not filter or _contains(self._metadata(saved), filter))
-        return islice(self._readable(matching), None if limit is None else max(limit, 0))
+        limit = None if limit is None else max(limit, 0)
+        matching = (
+            [saved for saved in batch if not filter or _contains(self._metadata(saved), filter)]
+            for batch in self._records.batches(keys, first=min(limit or PAGE_MIN, PAGE_MIN))
+        )
+        return islice(self._readable(chain.from_iterable(map(self._records.with_tasks, matching))), limit)
 
     def put(
         self, config: Config, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions
@@ -194,12 +202,10 @@ class KvnodeSaver(BaseCheckpointSaver):
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         """Copy all checkpoints and writes of a thread to another."""
-        source = prefix(WRITES, source_thread_id)
-        target = prefix(WRITES, target_thread_id)
         checkpoints = sorted(self._records.keys(prefix(CHECKPOINTS, source_thread_id)), key=id_of)
-        for item in self._kv.scan(source, complete=True):  # first, so that no checkpoint appears without its data
-            self._kv.put(target + item.key.removeprefix(source), item.raw, ttl="never")
-        for saved in self._records.read(checkpoints):
+        # No checkpoint may appear without its data or its ancestors, so the checkpoints come last, one at a time.
+        self._records.copy_writes(source_thread_id, target_thread_id)
+        for saved in chain.from_iterable(self._records.batches(checkpoints)):
             saved.thread_id = str(target_thread_id)
             self._kv.put(saved.key, encode(saved), ttl="never")
 
@@ -248,12 +254,13 @@ class KvnodeSaver(BaseCheckpointSaver):
         """Yield the checkpoint that `config` names. If it names none, yield the latest one at each request."""
         start = Place.of(config).checkpoints()
         if checkpoint_id := get_checkpoint_id(config):
-            yield from self._records.read([start + checkpoint_id])
+            if (saved := self._records.read(start + checkpoint_id)) is not None:
+                yield saved
             return
         for _ in range(LOADS_MAX):
-            if not (latest := tuple(self._records.keys(start, reverse=True, limit=1))):
+            if (saved := self._records.latest(start)) is None:
                 return
-            yield from self._records.read(latest)
+            yield saved
         raise MissingData(f"the latest checkpoint of {start!r} was deleted {LOADS_MAX} times during a read: try again")
 
     def _select(self, wanted: Mapping[str, Any], before_id: str | None) -> Iterable[str]:
@@ -278,24 +285,24 @@ class KvnodeSaver(BaseCheckpointSaver):
     def _metadata(self, saved: Saved) -> CheckpointMetadata:
         return self.serde.loads_typed(saved.metadata)
 
-    def _readable(self, found: Iterable[Saved]) -> Iterator[CheckpointTuple]:
+    def _readable(self, found: Iterable[tuple[Saved, Sequence[Item]]]) -> Iterator[CheckpointTuple]:
         """Load checkpoints, except those that lack data, as after `delete_thread` during a run."""
         reported = set()
-        for saved in found:
+        for saved, tasks in found:
             try:
-                if (loaded := self._to_tuple(saved)) is not None:
+                if (loaded := self._to_tuple(saved, tasks)) is not None:
                     yield loaded
             except MissingData as error:
                 if saved.thread_id not in reported:
                     _log.warning("skipping incomplete checkpoints of thread %.80r: %s", saved.thread_id, error)
                 reported.add(saved.thread_id)
 
-    def _to_tuple(self, saved: Saved) -> CheckpointTuple | None:
+    def _to_tuple(self, saved: Saved, task_items: Sequence[Item]) -> CheckpointTuple | None:
         """Load a checkpoint's values and writes. Return None if they are missing because it has just been deleted."""
         records = self._records
         place = saved.place
         try:
-            tasks = [records.unpack_task(place, item) for item in self._kv.scan(place.writes(saved.id), complete=True)]
+            tasks = [records.unpack_task(place, item) for item in task_items]
             checkpoint = self.serde.loads_typed(records.inline_part(saved))
             if saved.channels:
                 checkpoint["channel_values"].update(large_values(records, self.serde, saved, saved.channels))

@@ -12,8 +12,7 @@ from typing import Any
 
 from langgraph.checkpoint.base import DeltaChannelHistory, PendingWrite, SerializerProtocol
 
-from kvclient.integrations._common import key_part
-from kvclient.integrations.langgraph._records import MissingData, Records, Saved, Task, owner_of
+from kvclient.integrations.langgraph._records import MissingData, Records, Saved, Task
 
 
 def ordered_writes(serde: SerializerProtocol, tasks: Iterable[Task]) -> list[PendingWrite]:
@@ -44,19 +43,15 @@ def delta_history(
     history: dict[str, DeltaChannelHistory] = {channel: {"writes": []} for channel in channels}
     needed: dict[str, set[str]] = {}
     for ancestor, values, wanted in _back_to_snapshots(records, serde, saved, set(channels)):
-        needed[key_part(ancestor.id)] = wanted
+        needed[ancestor.id] = wanted
         values.update(large_values(records, serde, ancestor, wanted & ancestor.channels.keys()))
         for channel in wanted & values.keys():
             history[channel]["seed"] = values[channel]
     tasks = defaultdict(list)
-    if needed:
-        stems = [place.writes() + owner for owner in needed]
-        before = max(stem + "0" for stem in stems)  # "0" follows "/"
-        for item in records.kv.scan(place.writes(), after=min(stems), before=before, complete=True):
-            if (owner := owner_of(item.key)[1]) in needed:
-                task = records.unpack_task(place, item)
-                task.writes = {at: write for at, write in task.writes.items() if write[0] in needed[owner]}
-                tasks[owner].append(task)
+    for owner, item in records.task_items(place, needed):
+        task = records.unpack_task(place, item)
+        task.writes = {at: write for at, write in task.writes.items() if write[0] in needed[owner]}
+        tasks[owner].append(task)
     if not records.kv.exists(saved.key):  # `delete_thread` deletes a checkpoint before its history
         raise MissingData(f"the checkpoint {saved.key!r} was deleted while it was being read: load the thread again")
     for owner in reversed(needed):

@@ -49,7 +49,7 @@ def keep_latest(records: Records, serde: SerializerProtocol, thread_id: str) -> 
     checkpoints, and would lose the channel's whole value with that checkpoint's history.
     """
     start = prefix(CHECKPOINTS, thread_id)
-    root = next(records.read(records.keys(prefix(CHECKPOINTS, thread_id, ""), reverse=True, limit=1)), None)
+    root = records.latest(prefix(CHECKPOINTS, thread_id, ""))
     root_id = root.id if root else ""
     latest_ids: dict[str, str] = {}
     released: set[Owner] = set()

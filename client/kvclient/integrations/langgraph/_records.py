@@ -9,8 +9,10 @@ Every key contains its thread id in braces, so that a store with `hash_tags` kee
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
+from itertools import batched, groupby, islice
 from math import ceil
 from typing import Any, Final, NamedTuple
 
@@ -28,6 +30,8 @@ BLOBS: Final = "!blobs/"
 PART_BYTES_MAX: Final = 256 * 1024
 PAGE_MIN: Final = 8
 PAGE_MAX: Final = 256
+BATCH_MAX: Final = 64
+"""The number of checkpoints that are held together with all their writes, and of keys that are copied together."""
 
 Config = Any
 """LangChain's `RunnableConfig`."""
@@ -150,9 +154,54 @@ class Records:
     def keys(self, start: str, **options: Any) -> Iterator[str]:
         return (item.key for item in self.kv.scan(start, values=False, complete=True, **options))
 
-    def read(self, keys: Iterable[str]) -> Iterator[Saved]:
-        """Read the checkpoints under `keys` one at a time, and yield those that exist."""
-        return (decode(item, Saved) for item in map(self.kv.get, keys) if item is not None)
+    def read(self, key: str) -> Saved | None:
+        """Return the checkpoint under `key`, or None."""
+        item = self.kv.get(key)
+        return None if item is None else decode(item, Saved)
+
+    def latest(self, start: str) -> Saved | None:
+        """Return the last checkpoint with the prefix `start`, or None."""
+        found = list(self.kv.scan(start, reverse=True, limit=1, complete=True))
+        return decode(found[0], Saved) if found else None
+
+    def batches(self, keys: Iterable[str], first: int = PAGE_MIN) -> Iterator[list[Saved]]:
+        """Yield the checkpoints under `keys` that exist. Batches grow from `first` keys, so stopping early is cheap."""
+        unread = iter(keys)
+        size = first
+        while batch := list(islice(unread, size)):
+            yield [decode(item, Saved) for item in read_many(self.kv, batch).values() if item is not None]
+            size = min(4 * size, BATCH_MAX)
+
+    def task_items(self, place: Place, checkpoint_ids: Iterable[str]) -> Iterator[tuple[str, Item]]:
+        """Yield (checkpoint id, record) for each task of these checkpoints. One scan reads the range between them."""
+        ids = {key_part(checkpoint_id): checkpoint_id for checkpoint_id in checkpoint_ids}
+        if not ids:
+            return
+        start = place.writes()
+        before = start + max(owner + "0" for owner in ids)  # "0" follows "/"
+        for item in self.kv.scan(start, after=start + min(ids), before=before, complete=True):
+            if (owner := owner_of(item.key)[1]) in ids:
+                yield ids[owner], item
+
+    def with_tasks(self, checkpoints: list[Saved]) -> list[tuple[Saved, list[Item]]]:
+        """Return each of `checkpoints` with the records of its tasks. It takes one scan for each place."""
+        tasks: dict[Place, dict[str, list[Item]]] = defaultdict(dict)
+        for saved in checkpoints:
+            tasks[saved.place][saved.id] = []
+        for place, by_id in tasks.items():
+            for checkpoint_id, item in self.task_items(place, by_id):
+                by_id[checkpoint_id].append(item)
+        return [(saved, tasks[saved.place][saved.id]) for saved in checkpoints]
+
+    def copy_writes(self, source_thread_id: str, target_thread_id: str) -> None:
+        """Copy the blobs of a thread to another, and the records of its tasks."""
+        source = prefix(WRITES, source_thread_id)
+        target = prefix(WRITES, target_thread_id)
+        items = self.kv.scan(source, complete=True)
+        # A batch is unordered, so it must not hold a blob together with a record that refers to it.
+        for _, of_one_kind in groupby(items, lambda item: item.key.startswith(source + BLOBS)):
+            for batch in batched(of_one_kind, BATCH_MAX, strict=False):
+                self.kv.put_many({target + item.key.removeprefix(source): item.raw for item in batch}, ttl="never")
 
     def descending(self, start: str, before: str = "") -> Iterator[Saved]:
         """Yield the checkpoints with the prefix `start`, last key first. Pages grow, so stopping early is cheap."""
@@ -175,7 +224,7 @@ class Records:
             seen.add(wanted)
             parent = next((each for each in older if each.id <= wanted), None)
             if parent is None or parent.id != wanted:  # ids come from clocks, so they may be out of order
-                parent = next(self.read([start + wanted]), None)
+                parent = self.read(start + wanted)
                 older = self.descending(start, start + wanted)
             if parent is None:
                 return
