@@ -27,6 +27,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
+from itertools import batched
 from typing import NamedTuple, TypeVar
 
 import kvclient
@@ -231,25 +232,42 @@ class StateStore:
         """Read several keys. Return, in order, each key's entry, None if it is missing, or the error of its read.
 
         At most `parallelism` reads run concurrently; 0 or less selects the gateway's own limit. Values beyond a total
-        of `BULK_BYTES_MAX` are replaced with errors. `reserve` is called with the size of each value as it arrives, and
-        can abort the whole call by raising StateError.
+        of `BULK_BYTES_MAX` are replaced with errors. `reserve` is called with the size of each value before more keys
+        are read, and can abort the whole call by raising StateError.
         """
         check_count(len(keys))
         names = {key: self._cluster_key(key) for key in keys}
         limited = self._with_bulk_time_limit()
         read_size = _ResponseSize(reserve)
 
-        async def one(key: str) -> Entry | None:
-            read_size.add(0)  # raises if the limit is already reached, so that no further value is fetched
-            item = await self._store.get(names[key], consistency=consistency, timeout=limited.left_s())
-            if item is None:
-                return None
-            entry = self._entry(item)
-            read_size.add(len(entry.data))
-            return entry
+        async def read(batch: Sequence[str]) -> dict[str, Entry | KvError | None]:
+            try:
+                read_size.add(0)  # raises if the limit is already reached, so that no further value is fetched
+                left_s = limited.left_s()
+                items = await self._store.get_many(
+                    map(names.__getitem__, batch),
+                    consistency=consistency,
+                    timeout=left_s,
+                    total_timeout=left_s,
+                    raise_errors=False,
+                )
+            except KvError as error:
+                return dict.fromkeys(batch, error)
+            return {key: read_size.fit(self._entry_or_error(items[names[key]])) for key in batch}
 
-        in_flight_max = parallelism if parallelism > 0 else IN_FLIGHT_MAX
-        found = await each(names, one, in_flight_max)
+        async def one(key: str) -> Entry | None:
+            if isinstance(result := (await read([key]))[key], KvError):
+                raise result
+            return result
+
+        in_flight_max = min(parallelism, IN_FLIGHT_MAX) if parallelism > 0 else IN_FLIGHT_MAX
+        found: dict[str, Entry | KvError | None] = {}
+        for batch in batched(names, in_flight_max, strict=False):
+            found |= await read(batch)
+            if any(isinstance(found[key], KvError) for key in batch):
+                # In a partial outage, each further batch would wait for the timeout of its slowest key.
+                found |= await each([key for key in names if key not in found], one, in_flight_max)
+                break
         read_size.add_duplicates(found, keys)
         if read_size.rejection is not None:
             raise read_size.rejection
@@ -413,6 +431,12 @@ class StateStore:
             raise errors.failed(Call.TRANSACTION, self.name, key, error) from error
 
     # -- implementation
+
+    def _entry_or_error(self, result: Item | KvError | None) -> Entry | KvError | None:
+        try:
+            return self._entry(result) if isinstance(result, Item) else result
+        except KvError as error:  # a newer client has written the value
+            return error
 
     def _check_value(self, save: Save) -> None:
         """Raise StateError if the value cannot be encoded or exceeds the cluster's size limit."""

@@ -37,6 +37,11 @@ async def refused(work: Any, kind: Kind) -> StateError:
     return caught.value
 
 
+def names_read(cluster: Any) -> list[bytes]:
+    single = [request.name for request in cluster.requests(m.Get)]
+    return single + [name for request in cluster.requests(m.GetMany) for name in request.names]
+
+
 # -- stores
 
 
@@ -160,7 +165,7 @@ async def test_one_illegal_key_fails_a_bulk_call_before_anything_is_written(clus
     await refused(store.delete_many([Delete("a"), Delete("")]), Kind.MALFORMED)
     await refused(store.get_many(["a", "b||c"]), Kind.ILLEGAL_KEY)
     await refused(store.transact([Save("a", b"1"), Delete("b||c")]), Kind.ILLEGAL_KEY)
-    assert cluster.requests(m.Write, m.Mutate, m.Get) == []
+    assert cluster.requests(m.Write, m.Mutate, m.Get, m.GetMany) == []
 
 
 async def test_the_last_write_to_a_key_in_a_bulk_save_wins(store: StateStore) -> None:
@@ -181,10 +186,10 @@ async def test_a_bulk_delete_returns_the_result_of_each_item(store: StateStore) 
 
 async def test_a_bulk_get_keeps_the_order_of_the_request_and_its_repetitions(cluster: Any, store: StateStore) -> None:
     await store.save_many([Save("a", b"1"), Save("b", b"2")])
-    before = len(cluster.requests(m.Get))
+    before = len(names_read(cluster))
     entries = await store.get_many(["b", "missing", "a", "b"])
     assert [entry.data if hasattr(entry, "data") else entry for entry in entries] == [b"2", None, b"1", b"2"]
-    assert len(cluster.requests(m.Get)) - before == 3
+    assert len(names_read(cluster)) - before == 3
     assert await store.get_many(["a"], 1, "eventual") == [await store.get("a")]
     assert sum(not request.strong for request in cluster.requests(m.Get)) == 1
 
@@ -201,7 +206,29 @@ async def test_a_bulk_get_respects_its_parallelism(
     work.cancel()
     with pytest.raises(asyncio.CancelledError):
         await work
-    assert len(cluster.requests(m.Get)) <= most
+    assert len(names_read(cluster)) <= most
+
+
+async def test_a_bulk_get_shares_requests_among_its_keys(cluster: Any, store: StateStore) -> None:
+    assert await store.get_many([f"k{number}" for number in range(200)]) == [None] * 200
+    assert len(cluster.requests(m.Get, m.GetMany)) < 20
+
+
+async def test_after_a_failed_read_a_slow_key_of_a_bulk_get_delays_no_other(cluster: Any, store: StateStore) -> None:
+    def rule(message: Any) -> Any:
+        if isinstance(message, m.GetMany):
+            return m.ItemsReply(message.number, [])
+        if isinstance(message, m.Get) and message.name.endswith(b"bad"):
+            return cluster.nodes[0].failed(message, kvclient.InvalidRequest.code)
+        return "hold" if isinstance(message, m.Get) and message.name.endswith(b"slow") else None
+
+    cluster.everywhere(rule)
+    work = asyncio.ensure_future(store.get_many(["bad", "a", "slow", "b", "c", "last"], parallelism=2))
+    while not any(name.endswith(b"last") for name in names_read(cluster)):
+        await asyncio.sleep(0.001)
+    for node in cluster.nodes:
+        node.release()
+    assert [type(entry) for entry in await work] == [StateError] + [type(None)] * 5
 
 
 async def test_an_unstorable_value_fails_a_bulk_save_before_anything_is_written(
@@ -224,7 +251,7 @@ async def test_a_bulk_get_stops_reading_at_the_admission_byte_limit(cluster: Any
 
     error = await refused(store.get_many([f"k{number}" for number in range(100)], 2, None, reserve), Kind.UNAVAILABLE)
     assert error.code == "ERR_STATE_BULK_GET"
-    assert len(cluster.requests(m.Get)) < 15
+    assert len(names_read(cluster)) < 15
     held.clear()
     await refused(store.get_many(["k0"] * 11, reserve=reserve), Kind.UNAVAILABLE)  # A repeated key counts each time.
     held.clear()

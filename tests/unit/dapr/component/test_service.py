@@ -413,6 +413,8 @@ async def test_a_bulk_get_returns_items_in_request_order(client: Client, cluster
     )
 
     def rule(message: list[Any]) -> Any:
+        if type(message) is m.GetMany:  # a node leaves out what it cannot read, and the client then asks for each key
+            return m.ItemsReply(message.number, [])
         is_b = type(message) is m.Get and message.name.endswith(b"\0b")
         return cluster.nodes[0].failed(message, "quorum-unreachable") if is_b else None
 

@@ -146,6 +146,8 @@ async def test_a_failed_read_in_a_bulk_get_becomes_an_item_error(client: Client,
     await client.call("SaveState", save_request(item("a"), item("b")))
 
     def rule(message: list[Any]) -> Any:
+        if type(message) is m.GetMany:  # a node leaves out what it cannot read, and the client then asks for each key
+            return m.ItemsReply(message.number, [])
         is_b = type(message) is m.Get and message.name.endswith(b"\0b")
         return cluster.nodes[0].failed(message, "quorum-unreachable") if is_b else None
 

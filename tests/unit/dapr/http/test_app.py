@@ -237,7 +237,7 @@ async def test_the_number_of_items_per_request_is_limited(cluster: Any, http: ht
         response = await http.post(f"/v1.0/state/s{path}", json=body)
         assert (response.status_code, response.json()["errorCode"]) == (400, "ERR_MALFORMED_REQUEST")
         assert "16384 items" in response.json()["message"]
-    assert cluster.requests(m.Get, m.Write, m.Mutate) == []
+    assert cluster.requests(m.Get, m.GetMany, m.Write, m.Mutate) == []
     too_many = await http.post("/v1.0/state/s/transaction", json={"operations": [operation] * 4097})
     assert too_many.json()["errorCode"] == "ERR_STATE_STORE_TOO_MANY_TRANSACTIONS"
 
