@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Sequence
 from datetime import datetime
+from functools import partial
 from typing import Final
 
 from key_value.aio.errors import DeserializationError
@@ -18,11 +18,13 @@ from key_value.aio.stores.base import (
     ManagedEntry,
 )
 
-from kvclient import tasks
 from kvclient.integrations._common import connect, fit_key, key_part, read_many, to_ttl
 from kvclient.integrations._workers import to_thread
 from kvclient.item import Item
+from kvclient.ops.requests.batch import each
+from kvclient.ops.requests.first_error import raise_write_error
 from kvclient.options import Ttl
+from kvclient.store import Store
 
 NAMESPACE: Final = "key-value:"
 LISTED_MAX: Final = 10_000
@@ -87,8 +89,14 @@ class KvnodeStore(
         return await to_thread(self._kv, self._kv.pop, _key(collection, key)) is not None
 
     async def _delete_managed_entries(self, *, keys: Sequence[str], collection: str) -> int:
-        deletes = [tasks.start(self._delete_managed_entry(key=key, collection=collection)) for key in keys]
-        return sum(await asyncio.gather(*deletes))
+        return await to_thread(self._kv, self._pop_all, {_key(collection, key) for key in keys}) if keys else 0
+
+    def _pop_all(self, names: set[str]) -> int:
+        """Delete keys, and count those that existed. The calls share the client's loop, and need no thread each."""
+        thread, store = self._kv._here()
+        popped = thread.run(each(names, partial(_pop, store)), has_effect=True)
+        raise_write_error(popped)
+        return list(popped.values()).count(True)
 
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
         return await to_thread(
@@ -114,6 +122,10 @@ class KvnodeStore(
     async def _delete_store(self) -> bool:
         await to_thread(self._kv, self._kv.delete_prefix, NAMESPACE)
         return True
+
+
+async def _pop(store: Store, name: str) -> bool:
+    return await store.pop(name) is not None
 
 
 def _prefix(collection: str) -> str:
