@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import math
 import struct
+from itertools import starmap
+from operator import itemgetter
 from typing import ClassVar, Final
 
 from limits import storage
@@ -28,6 +30,8 @@ NAMESPACE: Final = "limits:"
 OPTIONS: Final = ("key_prefix", "wrap_exceptions")
 _HIT: Final = struct.Struct("<dQ")
 """One hit of a moving window: its time in seconds since 1970, and its cost."""
+_time_s: Final = itemgetter(0)
+_cost: Final = itemgetter(1)
 
 
 class _WindowFull(Exception):
@@ -88,9 +92,9 @@ class KvnodeStorage(
         def add_hit(window: bytes) -> bytes:
             now_s = runtime.unix_s()
             hits = _hits_after(window, now_s - expiry)
-            if sum(cost for _, cost in hits) + amount > limit:
+            if sum(map(_cost, hits)) + amount > limit:
                 raise _WindowFull
-            return b"".join(_HIT.pack(*hit) for hit in (*hits, (now_s, amount)))
+            return b"".join(starmap(_HIT.pack, hits)) + _HIT.pack(now_s, amount)
 
         if amount <= 0:  # such a hit takes nothing, and storing it would let the window grow without a limit
             return True
@@ -106,7 +110,7 @@ class KvnodeStorage(
         item = self._kv.get(self._key("moving", key))
         now_s = runtime.unix_s()
         hits = _hits_after(b"" if item is None else item.raw, now_s - expiry)
-        return min((at_s for at_s, _ in hits), default=now_s), sum(cost for _, cost in hits)
+        return min(map(_time_s, hits), default=now_s), sum(map(_cost, hits))
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Add a hit to a sliding window counter if it fits, and return whether it did."""
@@ -150,7 +154,7 @@ class KvnodeStorage(
 
 
 def _hits_after(window: bytes, start_s: float) -> list[tuple[float, int]]:
-    return [(at_s, cost) for at_s, cost in _HIT.iter_unpack(window) if at_s > start_s]
+    return [hit for hit in _HIT.iter_unpack(window) if hit[0] > start_s]
 
 
 def _current_window(length_s: int) -> tuple[int, float]:
