@@ -24,7 +24,7 @@ from typing import IO, Any
 
 import msgspec
 
-from kvclient import EtagMismatch, Item, Kv, Store
+from kvclient import EtagMismatch, Item, Kv, OperationId, OutcomeUnknown, Store
 from kvclient.internal import AllReplicas, BackdatedId, Partitions, item_expires_ms
 from kvclient.wire.lock_keys import TOKENS, is_queue_key
 from kvnode.tools.admin import output
@@ -217,7 +217,7 @@ class _PartRestorer(Importer):
         if line.key == TOKENS and self._lock_tokens is not None:
             outcome = await self._raise_counter(store, current, self._lock_tokens)
         else:
-            outcome = reason_to_skip(line, current, self._cluster_time_ms())
+            outcome = reason_to_skip(line, current, self._time_for(line))
             outcome = outcome or await self._restore(store, line, current)
         self.counts[outcome] += 1
 
@@ -235,7 +235,11 @@ class _PartRestorer(Importer):
         return "kept"
 
     def _has_expired(self, line: Line) -> bool:
-        return ttl_of(line, self._cluster_time_ms()) == EXPIRED
+        return ttl_of(line, self._time_for(line)) == EXPIRED
+
+    def _time_for(self, line: Line) -> int:
+        """Return the cluster's time, or 0 if it is irrelevant because `line` does not expire. Asking for it is slow."""
+        return self._cluster_time_ms() if line.expires_ms else 0
 
     def _cluster_time_ms(self) -> int:
         """Return the time by which keys expire. The client tells it only as the issue time of an operation id."""
@@ -243,16 +247,25 @@ class _PartRestorer(Importer):
 
     async def _put_line(self, store: Store, line: Line, current: Item | None, **options: Any) -> str:
         """Write a backup line's values. Return what happened: "created", "replaced", "kept" or "expired"."""
-        # With this kind of id, the TTL counts from the id's issue time, so the key gets its exact expiry time (R217).
-        operation_id = BackdatedId(*self._kv.new_operation_id(timeout=self._job.timeout))
-        if (ttl := ttl_of(line, operation_id.issued_at_ms)) == EXPIRED:
+        operation_id: OperationId | str | None = None
+        issued_at_ms = 0
+        if line.expires_ms:
+            # With this kind of id, the TTL counts from the id's issue time, so the expiry time is exact (R217).
+            operation_id = BackdatedId(*self._kv.new_operation_id(timeout=self._job.timeout))
+            issued_at_ms = operation_id.issued_at_ms
+        if (ttl := ttl_of(line, issued_at_ms)) == EXPIRED:
             return "expired"
+        first = (*line.older, line.value)[0]
 
         async def attempt(left_s: float) -> Item | None:
-            with suppress(EtagMismatch):
-                first = (*line.older, line.value)[0]
+            nonlocal operation_id
+            try:
                 return await store.put(line.key, first, ttl=ttl, operation_id=operation_id, timeout=left_s, **options)
-            return None
+            except EtagMismatch:
+                return None
+            except OutcomeUnknown as error:  # under a new id, the retry could overwrite a client's later write
+                operation_id = operation_id or error.operation_id
+                raise
 
         if (written := await self._retried(attempt)) is None:
             return "kept"

@@ -153,6 +153,27 @@ def test_an_ambiguous_or_invalid_time_is_refused(time: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.patches
+async def test_a_write_with_an_unknown_outcome_is_retried_under_its_own_id(
+    cluster: Any, orders: Any, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The restore's write is applied, but its reply is lost. A client then writes the key, and the restore retries.
+    put = kvclient.Store.put
+
+    async def losing_reply(store: Any, key: str, value: Any, **options: Any) -> None:
+        monkeypatch.undo()
+        operation_id = options["operation_id"] or generated_id
+        await put(store, key, value, **options | {"operation_id": operation_id})
+        await put(orders, key, "later")
+        raise kvclient.OutcomeUnknown("no response", str(operation_id))
+
+    generated_id = (await cluster.connect()).new_operation_id()
+    monkeypatch.setattr(kvclient.Store, "put", losing_reply)
+    assert (await restored(cluster, file, "orders", "us/", True)).counts == {"created": 1}
+    assert (await orders.get("us/1")).value == "later"
+
+
+@pytest.mark.slow
 async def test_a_value_written_between_the_read_and_the_write_is_kept(cluster: Any, orders: Any, file: Path) -> None:
     cluster.everywhere(lambda message: m.ItemReply(message.number, b"", {}) if type(message) is m.Get else None)
     assert (await restored(cluster, file, "orders")).counts == {"created": 2, "kept": 1}
