@@ -25,10 +25,8 @@ from itertools import islice
 from json.encoder import encode_basestring
 from typing import IO, Any, NamedTuple
 
-import msgspec
-
 from kvclient import InvalidRequest, Item, RawJson, Ttl
-from kvclient.content import NESTING_MAX, checked_json, raw_json_at
+from kvclient.content import NESTING_MAX, checked_json, is_valid_json, raw_json_at
 from kvclient.internal import item_content, item_expires_ms
 from kvclient.wire.values import TAG_JSON
 from kvnode.tools.admin.output import as_json
@@ -51,7 +49,6 @@ _MISREAD_TIME = re.compile(r"(?![\d-]+T\d{4})[^:]*-[\d.]+|[\d-]+\D\d\d[.,].*")
 _PLAIN_TEXT = r'"([^"\\\x00-\x1f]*+)"'
 _usual_head = re.compile(rf'\{{(?:"store": ?{_PLAIN_TEXT}, ?)?"key": ?{_PLAIN_TEXT}, ?"(value|base64)": ?').match
 _usual_tail = re.compile(rf'(, ?"expires_at": ?null)?(?:,"created_at":{_PLAIN_TEXT})?\}}\r?\n?').fullmatch
-_decode_json = msgspec.json.Decoder().decode
 _LF, _CR, _SPACE = b"\n\r "
 _space = re.compile(r"[ \t\n\r]*").match
 
@@ -377,16 +374,8 @@ def dump_all(store: str, items: list[Item]) -> list[bytes]:
 
 
 def _is_inline_json(raw: bytes) -> bool:
-    """Return whether `raw` is certainly valid JSON that can be copied into one line. Some valid JSON gives False."""
-    try:
-        value = _decode_json(raw)
-    except ValueError, RecursionError, msgspec.DecodeError:
-        return False
-    if raw[0] <= _SPACE or raw[-1] <= _SPACE:
-        return False
-    if isinstance(value, list | dict):
-        return _LF not in raw and _CR not in raw and raw.count(b"[") + raw.count(b"{") < NESTING_MAX
-    return True
+    """Return whether `raw` is valid JSON that can be copied into one line."""
+    return is_valid_json(raw) and raw[0] > _SPACE and raw[-1] > _SPACE and _LF not in raw and _CR not in raw
 
 
 def _sibling(item: Item) -> str:
