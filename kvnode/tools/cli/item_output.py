@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from typing import TYPE_CHECKING
 
@@ -71,6 +72,46 @@ def item_line(item: Item, values: bool, as_json: bool) -> str:
         return JsonText(jsonl.item_json(item))
     key = key_text(item.key)
     return f"{key}\t{output.encodable_json(jsonl.dump_value(item), sys.stdout)}" if values else key
+
+
+class ListingPrinter:
+    """Prints the lines of a listing together, whenever the event loop gets its turn. Use it as a context manager.
+
+    Printing each line by itself would take longer than fetching its key. No line waits for the next page.
+    """
+
+    def __init__(self) -> None:
+        self._lines: list[str] = []
+        self._error: Exception | None = None
+        """Why printing has failed. The loop would only log it, so the next call raises it."""
+
+    def __enter__(self) -> ListingPrinter:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._print()
+        self._check()
+
+    def add(self, line: str) -> None:
+        """Print `line` soon, as `output.echo` would. Either all lines are `JsonText`, or none is."""
+        self._check()
+        if not self._lines:
+            asyncio.get_running_loop().call_soon(self._print)
+        self._lines.append(line)
+
+    def _print(self) -> None:
+        lines, self._lines = self._lines, []
+        if not lines:
+            return
+        text = "\n".join(lines)
+        try:
+            output.echo(JsonText(text) if isinstance(lines[0], JsonText) else text)
+        except Exception as error:
+            self._error = error
+
+    def _check(self) -> None:
+        if self._error is not None:
+            raise self._error
 
 
 def print_change(key: str, item: Item | None, as_json: bool) -> None:

@@ -16,7 +16,7 @@ from kvnode.tools.admin import output, store_summary
 from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.admin.output import JsonText
 from kvnode.tools.cli.base import command
-from kvnode.tools.cli.item_output import item_line, key_text, print_change, print_value
+from kvnode.tools.cli.item_output import ListingPrinter, item_line, key_text, print_change, print_value
 from kvnode.tools.cli.options import (
     NOT_FOUND,
     ClusterOptions,
@@ -223,7 +223,7 @@ def scan(
     """
 
     async def work(kv: Kv) -> None:
-        async for item in kv.store(cluster.store).scan(
+        items = kv.store(cluster.store).scan(
             prefix,
             match=match,
             after=after,
@@ -232,9 +232,11 @@ def scan(
             values=values or as_json,
             limit=limit,
             complete=complete,
-        ):
-            step.done += 1
-            output.echo(item_line(item, values, as_json))
+        )
+        with ListingPrinter() as printer:
+            async for item in items:
+                step.done += 1
+                printer.add(item_line(item, values, as_json))
         if not step.done:
             await warn_if_unknown_store(kv, cluster.store)
             _note_if_pattern(prefix)
@@ -277,9 +279,10 @@ def ls(
 
     async def work(kv: Kv) -> None:
         store = kv.store(cluster.store)
-        async for entry in store.ls(prefix, separator=separator, after=after, limit=limit, complete=complete):
-            step.done += 1
-            output.echo(output.as_json(entry._asdict()) if as_json else key_text(entry.key))
+        with ListingPrinter() as printer:
+            async for entry in store.ls(prefix, separator=separator, after=after, limit=limit, complete=complete):
+                step.done += 1
+                printer.add(output.as_json(entry._asdict()) if as_json else key_text(entry.key))
         if not step.done:
             await warn_if_unknown_store(kv, cluster.store)
             _note_if_pattern(prefix)
