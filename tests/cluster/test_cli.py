@@ -613,9 +613,16 @@ def test_a_node_that_is_not_in_the_cluster_file_is_rejected(tmp_path: Path, comm
     assert "n1" in fatal_message(command("node", "n7", "--config", str(small_config(tmp_path))), 2)
 
 
+_LOADING_COMMANDS = "kvnode.tools.cli.app as app; list(app.cli.commands.values())"
+
+
 @pytest.mark.parametrize(
     ("loaded", "needless"),
-    [("kvnode.tools.cli, kvnode.server.process.process", "rich"), ("kvnode.tools.cli", "crc32c")],
+    [
+        (f"{_LOADING_COMMANDS}; import kvnode.server.process.process", "rich"),
+        (_LOADING_COMMANDS, "crc32c"),
+        ("kvnode.tools.cli.app as app; app.cli.commands['get']", "kvnode.tools.cli.chaos"),
+    ],
 )
 def test_a_process_does_not_import_modules_that_only_other_commands_need(loaded: str, needless: str) -> None:
     code = f"import sys, {loaded}; print(*sys.modules)"

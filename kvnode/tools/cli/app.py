@@ -4,7 +4,7 @@ Every expected error is reported as one line on stderr. Exit codes: 0 success; 1
 failed (such as a port in use or a rejected data directory); 2 usage or configuration error; 3 ETag mismatch or a
 rejected `add`; 4 rejected, nothing was applied; 5 outcome unknown or partial.
 
-`kvnode node` also starts here, so dependencies that only other commands need (rich, the client) are imported lazily.
+Only the module of the command that runs is imported, which shortens each start and keeps `kvnode node` small.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ import logging
 import os
 import re
 import sys
-from typing import TYPE_CHECKING, Any, NoReturn
+from collections import UserDict
+from importlib import import_module
+from typing import Any, NoReturn
 
 import click
 
@@ -22,37 +24,9 @@ from kvclient import ConfigError, EtagMismatch, InvalidRequest, KvError, Operati
 from kvnode import __version__, is_compiled
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import error_text, output
-from kvnode.tools.cli import (
-    apply,
-    bulk,
-    faults,
-    gateway,
-    guesses,
-    processes,
-    reads,
-    ring,
-    security,
-    termination,
-    writes,
-)
+from kvnode.tools.cli import guesses, termination
 from kvnode.tools.cli.base import Command
-from kvnode.tools.cli.chaos import chaos
-from kvnode.tools.cli.compact import compact
-from kvnode.tools.cli.hot import hot
-from kvnode.tools.cli.init import init
-from kvnode.tools.cli.lab import lab
-from kvnode.tools.cli.lock import lock
-from kvnode.tools.cli.repair import repair
-from kvnode.tools.cli.salvage import salvage
-from kvnode.tools.cli.status import status
-from kvnode.tools.cli.top import top
-from kvnode.tools.cli.transact import transact
-from kvnode.tools.cli.usage import usage
-from kvnode.tools.cli.versions import versions
 from kvnode.util import files, logs
-
-if TYPE_CHECKING:
-    pass
 
 DONE, FAILED, USAGE, MISMATCH, REFUSED, UNKNOWN = range(6)
 _MESSAGE_CHARS_MAX = 1500
@@ -85,6 +59,29 @@ SECTIONS = {
     "Learning": ("lab", "help"),
     "Server processes": ("node", "gateway", "component"),
 }
+_SHARED_MODULES = {
+    "apply": ("plan", "apply"),
+    "bulk": ("import", "export", "backup", "restore"),
+    "faults": ("kill", "pause", "resume", "restart", "partition", "slow", "heal"),
+    "gateway": ("gateway", "component"),
+    "processes": ("node", "up", "down"),
+    "reads": ("get", "exists", "watch", "scan", "ls", "count", "explain", "stores"),
+    "ring": ("ring", "join", "leave", "replace", "abort"),
+    "security": ("certs", "token", "reload"),
+    "writes": ("put", "add", "incr", "remove", "touch", "pop", "delete"),
+}
+"""The modules that list several commands in `COMMANDS`. Each other command is in the module of its own name."""
+
+
+class _LazyCommands(UserDict[str, Any]):
+    """The commands by name. An entry is None until its command is first looked up, which imports the module."""
+
+    def __getitem__(self, name: str) -> Any:
+        if self.data[name] is None:
+            shared = next((module for module, names in _SHARED_MODULES.items() if name in names), None)
+            module = import_module(f"kvnode.tools.cli.{shared or name}")
+            self.data.update({each.name: each for each in (module.COMMANDS if shared else [getattr(module, name)])})
+        return self.data[name]
 
 
 class _StdoutClosedError(Exception):
@@ -128,6 +125,7 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
 
 @click.group(
     cls=_Commands,
+    commands=_LazyCommands({name: None for names in SECTIONS.values() for name in names}),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
     epilog="Wherever a command takes SECONDS, it also takes a duration with units, such as 90s, 1h30m or 7d.",
 )
@@ -156,13 +154,6 @@ def cli() -> None:
     `incr`; 4 rejected, nothing was applied; 5 outcome unknown or partial, the
     write may have been applied.
     """
-
-
-for _commands in (processes, reads, writes, bulk, ring, apply, faults, gateway, security):
-    for _command in _commands.COMMANDS:
-        cli.add_command(_command)
-for _command in (transact, lock, status, usage, top, hot, init, repair, compact, versions, salvage, lab, chaos):
-    cli.add_command(_command)
 
 
 @cli.command("help", short_help="Show the help of a command.")
