@@ -95,8 +95,10 @@ def gateway(
     import uvloop
 
     from kvnode.dapr.gateway import run
+    from kvnode.server.process.memory_limit import tune_allocator
     from kvnode.tools.cli.dashboard import DashboardBackend
 
+    tune_allocator()  # by default, glibc would return and fault in the buffers of large values for each request
     logs.log_version(f"gateway of cluster {loaded.cluster_name}, with nodes at {', '.join(settings.seeds)}")
     uvloop.run(run(settings, DashboardBackend(loaded) if table.live_pages_max else None))
 
@@ -198,7 +200,9 @@ def component(socket: Path | None, memory: Path | None, config: Path | None, dat
 
     from kvnode.dapr.component.service import run
     from kvnode.dapr.settings import ComponentSettings
+    from kvnode.server.process.memory_limit import tune_allocator
 
+    tune_allocator()
     settings = ComponentSettings(
         seeds=tuple(node.address for node in loaded.nodes),
         cluster=loaded.cluster_name,
