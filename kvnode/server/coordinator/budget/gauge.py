@@ -63,10 +63,11 @@ class Gauge:
         A node is left out if it is unresponsive or has stopped reporting.
         """
         self.awaits_reports = True
-        """Whether the store's size limit is so new that some node has not reported its partitions' sizes yet."""
+        """Whether some node has not reported its sizes since the limit was set, or since this node was last behind."""
         self._peers = peers
         self._usage = usage
-        self._created_s = now_s
+        self._current_since_s = now_s
+        """When the limit was set, or this node was last behind. An earlier report may predate the deletes it missed."""
         self._received: dict[int, ReceivedReport] = {}
         self._has_counted = False
         self._owners: list[tuple[int, ...]] = []
@@ -136,16 +137,20 @@ class Gauge:
         states = {peers.view.local: self.state}
         self.reports = []
         self.awaits_reports = False
+        if is_behind:
+            self._current_since_s = now_s
+        may_wait = now_s < self._current_since_s + _SILENCE_S
         for index in peers.view.others:
             received = self._received.get(index)
             if not peers.responsive >> index & 1:
                 continue
-            if received is None and now_s < self._created_s + _SILENCE_S:
-                states[index] = m.BUDGET_READY
-                self.awaits_reports = True
-            elif received is not None and now_s < received.at_s + _SILENCE_S:
+            if received is not None and now_s < received.at_s + _SILENCE_S:
                 states[index] = received.report.state
                 self.reports.append(received)
+            elif may_wait and received is None:
+                states[index] = m.BUDGET_READY
+            if may_wait and (received is None or received.at_s < self._current_since_s):
+                self.awaits_reports = True
         ready = sum([1 << index for index, state in states.items() if state == m.BUDGET_READY])
         counting = sum([1 << index for index, state in states.items() if state == m.BUDGET_COUNTING])
         if (ready, counting) != self._leaders_chosen_for:
