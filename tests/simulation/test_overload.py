@@ -126,10 +126,11 @@ async def slow_links_add_no_round_to_a_transaction(world, kv):
 
 
 async def recovery_takes_abandoned_transactions_in_turn(world, kv):
+    steps = [keys_at(world, "n1", number, 1) + keys_at(world, "n2", number, 250) for number in range(4)]
+    await kv.put_many({key: 0 for keys in steps for key in keys})  # the steps of new keys need no message (R291)
     set_links(world, 0.1)
     for host in world.hosts:
         host.node._table[m.ResolveIntent] = lambda link, message: None
-    steps = [keys_at(world, "n1", number, 1) + keys_at(world, "n2", number, 250) for number in range(4)]
     world.hosts[0].node.windows.of_transaction(250)._limit = 1000
     await asyncio.gather(*(kv.transact(dict.fromkeys(keys, kvclient.Put(1)), timeout=30) for keys in steps))
     world.crash(0)

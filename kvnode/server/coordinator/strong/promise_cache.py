@@ -38,6 +38,10 @@ class PromiseCache:
             self._bytes -= _entry_bytes(key, cached)
         return cached
 
+    def peek(self, key: bytes) -> CachedPromise | None:
+        """Return the key's promise without using it, or None."""
+        return self._held.get(key)
+
     def clear(self) -> None:
         """Discard all promises."""
         self._held.clear()

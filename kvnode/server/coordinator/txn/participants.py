@@ -2,7 +2,8 @@
 
 A request for a key, such as a prewrite, goes to one of the key's replicas, and is retried at others until its deadline.
 That replica queues it as a strong operation, whose effect is in `core.txn.participant`. If this node is the chosen
-replica, it usually queues the operation without a message.
+replica, it usually queues the operation without a message. A large transaction chooses this node for its new keys, so
+that their rounds share messages and syncs (R291).
 
 `two_phase_commit` sends the requests of the transactions that this node coordinates, and `intent_resolver` asks for the
 outcome of those that block a key.
@@ -37,6 +38,8 @@ from kvnode.server.runtime import Runtime
 
 _AT_ONCE_MAX: Final = 256
 """Maximum number of concurrent participant requests of one transaction."""
+_LARGE_CALLS_MIN: Final = 16
+"""A smaller transaction would save little, and the next write of each key would need a prepare at its first replica."""
 
 MakeRequest = Callable[[int, int, bytes], m.TxnRequest]
 """Builds a participant request from its request number, its epoch and the row key."""
@@ -116,7 +119,7 @@ class Participants:
         self._send_unsent(group)
 
     def _run_locally(self, group: ParticipantCalls, at: int, call: ParticipantCall) -> bool:
-        """Submit a call whose best replica is this node, which saves an RPC. Return False for any other call."""
+        """Submit a call that this node should run itself, which saves an RPC. Return False for any other call."""
         key, _, make_request = call
         view = self._peers.view
         try:
@@ -126,8 +129,12 @@ class Participants:
         may_run = key.startswith(placement.prefix) and may_coordinate(view, placement)
         if not may_run or placement.voters.joining or not placement.voters.can_complete_round(self._peers.up):
             return False
-        if self._peers.health_table.order(placement.owners)[0] != view.local:
-            return False
+        health = self._peers.health_table
+        if health.order(placement.owners)[0] != view.local:
+            is_large = len(group.unsent) >= _LARGE_CALLS_MIN
+            if not is_large or health.avoided & view.local_bit or not self._strong.is_unclaimed(key):
+                return False
+            mark("large-transaction-runs-step-itself")
         group.local[at] = call
         self._submit(make_request(0, placement.epoch, key), placement, partial(group.on_local_result, at))
         return True

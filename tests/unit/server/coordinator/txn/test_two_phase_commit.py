@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from support.fixed_schedules import catch, finished
+from support.fixed_schedules import catch, finished, watch
 from support.world import Call, World, keep, name_of, put_over
 
 from kvclient.item import item_from_body
@@ -434,3 +434,37 @@ def test_an_eventual_read_sees_the_new_value_while_the_intent_is_being_resolved(
     world.on_post = lambda source, target, message: True
     world.run(2.0)
     assert get.value == b"1"
+
+
+# -- large transactions (R291)
+
+
+@pytest.mark.reaches("large-transaction-runs-step-itself")
+def test_a_large_transaction_sends_only_the_steps_of_keys_that_another_node_has_written(world: World) -> None:
+    keys = [key_at(world, at % 3, at // 3) for at in range(18)]
+    world.put(keys[1], b"old", 1)
+    world.run(0.1)
+    steps = watch(world, m.Prewrite, m.PrewriteWithW, m.ResolveIntent)
+    call = finished(world, world.transact(dict.fromkeys(keys, b"new"), 0))
+    world.run(3.0)
+    assert call.kind is m.Committed
+    assert [step.key for *_, step in steps] == [world.row_key(keys[1])] * 2
+    assert [world.read(key) for key in keys] == [b"new"] * 18
+    assert not txn_state(world)
+
+
+def test_two_large_transactions_that_create_the_same_keys_at_different_nodes_both_commit_whole(world: World) -> None:
+    shared = [key_at(world, 2, number) for number in range(20)]
+    calls = [world.transact(dict.fromkeys([key_at(world, at), *shared], b"%d" % at), at) for at in (0, 1)]
+    world.run(3.0)
+    assert [call.kind for call in calls] == [m.Committed] * 2
+    assert len({world.read(key) for key in shared}) == 1
+
+
+def test_a_read_at_the_first_replica_just_after_a_large_transaction_sees_its_write(world: World) -> None:
+    keys = [key_at(world, at % 3, at // 3) for at in range(18)]
+    call = world.transact(dict.fromkeys(keys, b"new"), 0)
+    world.run(until=lambda: call.reply is not None)
+    get = world.get(keys[1], 1)
+    world.run(0.02)
+    assert get.value == b"new"
