@@ -94,6 +94,8 @@ def tag_name(name: bytes) -> bytes:
     tag. The tag is the text between the key's first "{" and the next "}". If the tag is missing or empty, the result is
     empty.
     """
+    if ord("{") not in name:
+        return b""
     key_at = _find(name, 0, 0) + 1
     start = _find(name, ord("{"), key_at) + 1
     end = _find(name, ord("}"), start) if start else -1
