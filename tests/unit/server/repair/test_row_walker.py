@@ -283,6 +283,20 @@ def test_a_key_whose_value_is_on_its_way_to_the_disk_is_left_out_of_a_gap() -> N
     assert not bench.registers.gaps.partitions[new[:2]].end_of(new)
 
 
+@pytest.mark.patches
+def test_deletes_that_stay_scattered_cost_about_one_row_each() -> None:
+    bench = Bench(40 * ROWS, partitions=1).after_first_walk()
+    bench.run(20.0, is_idle=True)
+    read = []
+    some_rows = bench.registers.scans.some_rows
+    for at in range(3):
+        if at == 2:
+            bench.registers.scans.some_rows = lambda *range_: read.append(found := some_rows(*range_)) or found
+        bench.delete(bench.keys[at::80])
+        bench.run(70.0 if at == 2 else 5.0)
+    assert 128 <= sum(len(rows) for rows, _ in read) <= 128 + RUN_MIN
+
+
 def test_deletes_are_read_once_they_are_enough_for_a_gap() -> None:
     bench = Bench(100, partitions=1).after_first_walk()
     for key in bench.keys[10 : 10 + RUN_MIN]:
