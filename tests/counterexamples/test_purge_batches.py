@@ -80,7 +80,7 @@ def test_a_write_does_not_wait_for_a_purge_that_lacks_a_replica() -> None:
     assert world.read("k", a) == b"new"
 
 
-@pytest.mark.parametrize("step", [-1, 3])
+@pytest.mark.parametrize("step", [-1, len(m.PURGE_STEPS)])
 def test_a_batch_with_an_unknown_step_is_rejected(step: int) -> None:
     world, a, b, _ = purge_world()
     ballot = world.register(b, "k").latest.committed_ballot

@@ -1,4 +1,4 @@
-"""R35, R270: a batch removes an expired value without a round, and neither loses nor revives a write."""
+"""R35, R270, R290: a batch frees an expired value without a round, and neither loses nor revives a write."""
 
 from __future__ import annotations
 
@@ -31,18 +31,20 @@ from scripts.harness.simulator.mutants import purge
 TTL_MS = 65_000
 """The outcome of a strong write stays in the row for a minute, so such a value is ripe as soon as it expires."""
 HOUR_MS = 3_600_000
+DAY_S = 86_400
+"""With this `gc_grace`, the batch leaves a tombstone (R290)."""
 STEPS = (m.PURGE_PROMISE, m.PURGE_SETTLE, m.PURGE_REMOVE)
 REPLICATION = (m.PrepareBatch, m.Accept, m.Commits, m.Entry, m.Records, m.Hints)
 
 
-def short_grace() -> tuple[World, int, int, int]:
-    world = World(3, store=StoreConfig("default", replicas=3, gc_grace_s=10), limits=Limits(scan_pause_s=20.0))
+def short_grace(grace_s: int = 10) -> tuple[World, int, int, int]:
+    world = World(3, store=StoreConfig("default", replicas=3, gc_grace_s=grace_s), limits=Limits(scan_pause_s=20.0))
     return world, *world.owners("k")
 
 
-def expiring() -> tuple[World, int, int, int]:
+def expiring(grace_s: int = 10) -> tuple[World, int, int, int]:
     """Return a world in which "k" expires in a second, and the key's replicas."""
-    world, a, b, c = short_grace()
+    world, a, b, c = short_grace(grace_s)
     put(world, b"old", a, timeout_ms=100, ttl_ms=TTL_MS)
     world.run(TTL_MS / 1000 - 1)
     return world, a, b, c
@@ -210,9 +212,9 @@ def a_delete_with_an_old_cached_ballot_gets_its_grace_period() -> None:
     claim(not absent_everywhere(world), "a write from just before the delete would no longer find the tombstone")
 
 
-def a_retry_after_the_expiry_is_not_applied_again() -> None:
+def a_retry_after_the_expiry_is_not_applied_again(grace_s: int = 10) -> None:
     # A create expires while its client may still retry it, so the row must keep the outcome.
-    world, a, _, _ = short_grace()
+    world, a, _, _ = short_grace(grace_s)
     first = {"create": True, "sequence": 7, "ttl_ms": 1500, "issued_at_ms": world.now_ms(a), "timeout_ms": 30_000}
     etag = put(world, b"v", a, **first).etag
     world.run(20.0)
@@ -233,7 +235,44 @@ def a_quorum_get_with_a_slow_clock_follows_a_strong_get() -> None:
     claim(get.value is None, "a value returned after a strong get had found it expired")
 
 
+def a_missed_renewal_survives_a_batch_that_leaves_tombstones() -> None:
+    world, a, b, _ = expiring(DAY_S)
+    missed = catch(world, *REPLICATION, target=a)
+    assert renew(world, b)
+    world.run(6.0)
+    missed.stop()
+    claim(world.read("k", a) == b"old", "an acknowledged renewal was lost")
+
+
+def a_renewal_that_one_replica_has_accepted_is_not_chosen_after_a_tombstone_was_read() -> None:
+    # Only the last replica has the proposal, so the first two could form a quorum of promises without it.
+    world, _, b, c = expiring(DAY_S)
+    undecided = catch(world, m.PrepareBatch, target=b, optional=True)
+    rounds = catch(world, m.PrepareBatch, target=c, optional=True)
+    queries = catch(world, m.ReadBatch, m.Read, m.PrepareBatch, source=c, optional=True)
+    assert propose_renewal(world, world.now_ms(), c)
+    repairs = catch(world, m.Records, m.Hints, m.Commits, source=b, optional=True)
+    world.run(5.0)
+    first = finished(world, world.get("k", b, timeout_ms=300))
+    world.crash(b)
+    for each in (undecided, rounds, queries, repairs):
+        each.stop()
+    was_absent = first.kind is m.ItemReply and first.value is None
+    claim(not was_absent or world.read("k", c) is None, "a value returned after a strong get had found it expired")
+
+
+def a_retry_after_a_batch_has_left_a_tombstone_is_not_applied_again() -> None:
+    a_retry_after_the_expiry_is_not_applied_again(DAY_S)
+
+
 CASES = [
+    Case("R290", a_missed_renewal_survives_a_batch_that_leaves_tombstones, purge.batch_expires_without_promises),
+    Case(
+        "R290",
+        a_renewal_that_one_replica_has_accepted_is_not_chosen_after_a_tombstone_was_read,
+        purge.purge_settles_after_a_majority_has_promised,
+    ),
+    Case("R290", a_retry_after_a_batch_has_left_a_tombstone_is_not_applied_again, purge.batch_expires_the_outcomes_too),
     Case("R35", a_renewal_that_the_primary_missed_survives, purge.purge_ignores_committed_ballots),
     Case("R35", a_renewal_that_is_only_accepted_survives, purge.purge_ignores_proposals),
     Case("R35", a_delayed_renewal_is_not_chosen_below_the_batch, purge.purge_promises_nothing),
@@ -273,10 +312,64 @@ def test_an_expired_value_goes_with_three_messages_to_each_replica_and_no_round(
     assert ([step.step for *_, step in steps], rounds) == (sorted(STEPS * 2), [])
 
 
+def test_a_value_that_is_not_ripe_gets_its_tombstone_with_two_messages_to_each_replica_and_no_round() -> None:
+    world, *replicas = expiring(DAY_S)
+    steps, rounds = watch(world, m.PurgeStep), watch(world, m.PrepareBatch, m.Accept, m.AcceptBatch, m.Commits)
+    world.run(5.0)
+    assert ([step.step for *_, step in steps], rounds) == ([m.PURGE_PROMISE] * 2 + [m.PURGE_EXPIRE] * 2, [])
+    (row,) = {world.register(at, "k").latest for at in replicas}
+    assert (row.committed.is_tombstone, row.settled) == (True, False)
+    assert not any(host.node.registers.late_commits.time_ms(world.row_key("k")) for host in world.hosts)
+
+
+@pytest.mark.reaches("purge-finds-unexpired-value")
+def test_a_replica_that_cannot_confirm_the_expiry_lets_no_batch_leave_a_tombstone() -> None:
+    world, _, b, _ = expiring(DAY_S)
+    node = world.hosts[b].node
+    node._table[m.PurgeStep] = node.purge_steps.on_step  # it learns no majority time
+    steps = watch(world, m.PurgeStep)
+    world.run(5.0)
+    assert {step.step for *_, step in steps} == {m.PURGE_PROMISE}
+    assert not has_value(world, b), "a round must free the value instead"
+
+
+def test_clocks_that_differ_by_less_than_max_offset_do_not_make_a_batch_fail() -> None:
+    world, a, b, c = expiring(DAY_S)
+    world.set_clock(a, 150)
+    world.set_clock(b, -150)
+    rounds = watch(world, m.PrepareBatch)
+    world.run(5.0)
+    assert ([has_value(world, at) for at in (a, b, c)], rounds) == ([False] * 3, [])
+
+
+def test_a_replica_that_misses_the_last_step_frees_the_value_although_a_repair_has_reached_the_coordinator() -> None:
+    world, a, b, c = expiring(DAY_S)
+    catch(world, m.PURGE_EXPIRE, target=c).wait(6.0)
+    world.run()
+    row = world.register(b, "k").latest
+    world.post(b, a, m.Records(0, EPOCH, [world.row_key("k"), row.committed_ballot, *row.committed, b""]))
+    world.run(15.0)
+    assert not has_value(world, c)
+
+
+@pytest.mark.reaches("expiry-step-refused")
+def test_a_put_that_overtakes_the_last_step_of_a_batch_is_kept() -> None:
+    world, a, b, c = expiring(DAY_S)
+    held = catch(world, m.PURGE_EXPIRE, source=a)
+    held.wait(6.0)
+    put(world, b"new", b, ttl_ms=HOUR_MS)
+    held.release()
+    settle(world)
+    assert [read_local(world, at) for at in (a, b, c)] == [b"new"] * 3
+
+
 @pytest.mark.reaches("purge-falls-back-to-round")
-@pytest.mark.parametrize("step", [m.PURGE_PROMISE, m.PURGE_SETTLE])
-def test_a_replica_that_never_performs_a_step_does_not_keep_the_value_for_over_90_s(step: int) -> None:
-    world, a, b, c = expiring()
+@pytest.mark.parametrize(
+    ("step", "grace_s"),
+    [(m.PURGE_PROMISE, 10), (m.PURGE_SETTLE, 10), (m.PURGE_PROMISE, DAY_S), (m.PURGE_EXPIRE, DAY_S)],
+)
+def test_a_replica_that_never_performs_a_step_does_not_keep_the_value_for_over_90_s(step: int, grace_s: int) -> None:
+    world, a, b, c = expiring(grace_s)
     catch(world, step, target=c)
     world.run(91.0)
     assert [has_value(world, at) for at in (a, b, c)] == [False] * 3
@@ -339,10 +432,11 @@ EVENTS = ("write", "put", "touch", "read", "late repair", "crash primary", "cras
 
 @pytest.mark.sampled(8)
 @pytest.mark.parametrize(
-    ("step", "event", "ending"), list(itertools.product(STEPS, EVENTS, ("at once", "after the purge")))
+    ("step", "event", "ending"),
+    list(itertools.product((*STEPS, m.PURGE_EXPIRE), EVENTS, ("at once", "after the purge"))),
 )
 def test_an_event_while_one_replica_lacks_a_step(step: int, event: str, ending: str) -> None:
-    world, a, b, c = expiring()
+    world, a, b, c = expiring(160 if step == m.PURGE_EXPIRE else 10)
     old = world.register(b, "k").latest
     held = catch(world, step, source=a, target=c)
     held.wait(6.0)
@@ -368,7 +462,7 @@ def test_an_event_while_one_replica_lacks_a_step(step: int, event: str, ending: 
             world.restart(at)
     if ending == "at once":
         held.release()
-    world.run(15.0 if value else 120.0, until=lambda: not value and absent_everywhere(world))
+    world.run(15.0 if value else 400.0, until=lambda: not value and absent_everywhere(world))
     assert value or absent_everywhere(world), "the key was never purged"
     held.release()
     if event == "late repair":

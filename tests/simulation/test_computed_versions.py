@@ -13,7 +13,7 @@ import pytest
 import kvclient
 from kvclient.testing import Simulator
 from kvnode.config import StoreConfig, local
-from kvnode.server.messages import PURGE_LATER, PURGE_STEPS
+from kvnode.server.messages import PURGE_LATER
 from kvnode.server.repair.purge.steps import PurgeSteps
 from scripts.harness.simulator.mutants import computed_values as mutants
 
@@ -61,7 +61,7 @@ async def check_and_fill(store, key):
 
 
 @pytest.mark.patches
-@pytest.mark.parametrize("step", PURGE_STEPS)
+@pytest.mark.parametrize("step", ["promise", "settle", "remove"])
 @pytest.mark.parametrize("use", [fill, check_in_transaction, check_and_fill])
 def test_a_replica_that_lags_in_a_purge_does_not_hide_later_writes(use, step, monkeypatch):
     async def scenario(sim):

@@ -184,6 +184,16 @@ def test_a_proposal_is_chosen_once_the_replicas_that_lack_it_are_declared_dead()
     oracle.on_durable(1, KEY, value)
 
 
+def test_a_proposal_is_not_chosen_by_the_death_of_a_replica_that_has_helped_to_overrule_it() -> None:
+    oracle, overruled, later = Oracle(3, replicas=3), committed(1, b"\0overruled"), committed(2, b"\0later")
+    for row, replicas in ((overruled, (0, 1)), (later, REPLICAS)):
+        for replica in replicas:
+            oracle.on_durable(replica, KEY, as_accepted(row))
+    oracle.live_replica_count, oracle.is_replica = lambda key, after_epoch: 2, lambda replica, key: replica != 2
+    with pytest.raises(Violation, match="never chosen"):
+        oracle.on_written(0, KEY, overruled)
+
+
 def test_the_vote_of_a_replacement_does_not_stand_in_for_that_of_a_live_old_replica() -> None:
     """R41. Replica 3 replaces the dead replica 2, and replica 0 has not voted."""
     oracle, value = Oracle(3, replicas=3), committed(1, b"\0value")

@@ -47,8 +47,14 @@ def test_the_record_decides_when_it_is_ripe(row: KeyState, expected_ms: int) -> 
         (key_state(committed=5, overlay=entry(5, 1, b"")), 0),
         (key_state(committed=5, overlay=entry(5, 1, expires_at_ms=MS + 7)), MS + 7),
         (expiring(GRACE_ENDS_MS + LAG_MS - HELD_MS), GRACE_ENDS_MS + LAG_MS),
-        (expiring(GRACE_ENDS_MS + LAG_MS - HELD_MS - 1), GRACE_ENDS_MS + LAG_MS - HELD_MS - 1),
+        (expiring(GRACE_ENDS_MS + LAG_MS - HELD_MS - 1), GRACE_ENDS_MS + 2 * LAG_MS - HELD_MS - 1),
     ],
 )
-def test_a_value_is_due_at_its_expiry_only_if_its_batch_would_come_too_late(row: KeyState, expected_ms: int) -> None:
-    assert due_ms(row, GRACE_MS, LAG_MS, HELD_MS) == expected_ms
+def test_a_value_is_due_after_its_expiry_only_if_its_removal_would_come_too_late(
+    row: KeyState, expected_ms: int
+) -> None:
+    assert due_ms(row, GRACE_MS, LAG_MS, HELD_MS, may_lag=True) == expected_ms
+
+
+def test_a_value_is_due_at_its_expiry_if_it_may_not_wait_for_a_batch() -> None:
+    assert due_ms(expiring(MS + 7), GRACE_MS, LAG_MS, HELD_MS, may_lag=False) == MS + 7

@@ -7,6 +7,8 @@ Suppose that a batch has the keys a, b and c, and that a client has just written
     Settle     a, c       All replicas have settled both
     Remove     a, c       The other replicas remove them, and then this node does
 
+A batch that only expires its values has the step Expire instead of the last two (R290).
+
 A batch keeps no state on the disk, and is never resumed. A key that leaves it goes back to the scheduler.
 """
 
@@ -59,9 +61,9 @@ class PurgeBatches:
         rpcs: RpcTable,
         ceiling: Ceiling,
         clock: Clock,
-        on_end: Callable[[list[Item], dict[bytes, int]], None],
+        on_end: Callable[[list[Item], dict[bytes, int], bool], None],
     ) -> None:
-        """`on_end` gets the items of a batch that has ended, and the outcome of each key that it has not removed."""
+        """`on_end` gets a batch's items, the outcome of each key that has dropped out, and its `only_expires`."""
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._view = rpcs.peers.view
@@ -69,6 +71,8 @@ class PurgeBatches:
         self._clock = clock
         self._on_end = on_end
         self.running: list[Rpc] = []
+        self.removed = 0
+        """The number of keys that batches have removed."""
         self.refusals: dict[int, Refusal] = {}
         """The replicas that have just failed a whole step, by index."""
 
@@ -84,11 +88,11 @@ class PurgeBatches:
             return Obstacle(WHOLE_RING, "the ring is changing")
         return Obstacle(WHOLE_RING, "a node is declared dead") if membership.dead else None
 
-    def start(self, placement: Placement, items: list[Item], time_ms: int) -> None:
+    def start(self, placement: Placement, items: list[Item], time_ms: int, *, only_expires: bool) -> None:
         """Start a batch of keys that have the replicas of `placement`, with a ballot of the time `time_ms`."""
         rpc = self._rpcs.begin()
         self.running.append(rpc)
-        rpc.run(self._run(rpc, placement, items, time_ms))
+        rpc.run(self._run(rpc, placement, items, time_ms, only_expires))
 
     def tick(self, now_s: float) -> None:
         """Stop waiting for suspected replicas, because the keys behind their batches may hold values."""
@@ -97,27 +101,32 @@ class PurgeBatches:
         if self.refusals:
             self.refusals = {index: each for index, each in self.refusals.items() if each.at_s + _REFUSAL_S > now_s}
 
-    def _run(self, rpc: Rpc, placement: Placement, items: list[Item], time_ms: int) -> Steps:
-        failed = yield from self._purge(rpc, placement, items, time_ms)
-        # A key that is read by rounds again and again would never have a promise below the old ballot (R272).
-        if promised := [item for item in items if failed and failed.get(item[0]) == m.PURGE_PROMISED]:
-            mark("purge-takes-current-ballot")
-            for key, _ in promised:
-                del failed[key]
-            failed.update((yield from self._purge(rpc, placement, promised, self._clock.wall_ms())))
+    def _run(self, rpc: Rpc, placement: Placement, items: list[Item], time_ms: int, only_expires: bool) -> Steps:
+        failed = yield from self._purge(rpc, placement, items, time_ms, only_expires)
+        if not only_expires:
+            # A key that is read by rounds again and again would never have a promise below the old ballot (R272).
+            if promised := [item for item in items if failed and failed.get(item[0]) == m.PURGE_PROMISED]:
+                mark("purge-takes-current-ballot")
+                for key, _ in promised:
+                    del failed[key]
+                now_ms = self._clock.wall_ms()
+                failed.update((yield from self._purge(rpc, placement, promised, now_ms, only_expires=False)))
+            self.removed += len(items) - len(failed)
         self.running.remove(rpc)
-        self._on_end(items, failed)
+        self._on_end(items, failed, only_expires)
 
-    def _purge(self, rpc: Rpc, placement: Placement, items: list[Item], time_ms: int) -> Waiting[dict[bytes, int]]:
+    def _purge(
+        self, rpc: Rpc, placement: Placement, items: list[Item], time_ms: int, only_expires: bool
+    ) -> Waiting[dict[bytes, int]]:
         """Take the keys through all steps, and return the outcome of each key that has dropped out."""
         ballot, _ = self._ceiling.ballot(NO_BALLOT, time_ms)
         failed: dict[bytes, int] = {}
-        for step, replicas in self._plan(placement):
+        for step, replicas in self._plan(placement, only_expires):
             # A replica may have come back with release 0.13, which would close the link.
             if self.obstacle(placement) is not None:
                 failed.update({key: m.PURGE_LATER for key, _ in items})
                 break
-            rpc.send(replicas, self._clock.monotonic_s() + _TIMEOUT_S, m.PurgeStep, step, ballot, items)
+            rpc.send(replicas, self._clock.monotonic_s() + _TIMEOUT_S, m.PurgeStep, step, ballot, items, only_expires)
             for _ in replicas:
                 index, reply = yield NEXT_REPLY
                 for at, outcome in enumerate(self._outcomes(rpc, index, reply, len(items))):
@@ -129,11 +138,15 @@ class PurgeBatches:
                 break
         return failed
 
-    def _plan(self, placement: Placement) -> list[tuple[int, tuple[int, ...]]]:
-        """Return each step with its recipients. This node removes last, so that it finds the keys after a crash."""
-        everywhere = [(m.PURGE_PROMISE, placement.owners), (m.PURGE_SETTLE, placement.owners)]
-        elsewhere = [(m.PURGE_REMOVE, placement.others)] if placement.others else []
-        return [*everywhere, *elsewhere, (m.PURGE_REMOVE, (self._view.local,))]
+    def _plan(self, placement: Placement, only_expires: bool) -> list[tuple[int, tuple[int, ...]]]:
+        """Return each step with its recipients. This node ends last, so that it finds the keys after a failure."""
+        plan = [(m.PURGE_PROMISE, placement.owners)]
+        if not only_expires:
+            plan.append((m.PURGE_SETTLE, placement.owners))
+        last = m.PURGE_EXPIRE if only_expires else m.PURGE_REMOVE
+        if placement.others:
+            plan.append((last, placement.others))
+        return [*plan, (last, (self._view.local,))]
 
     def _outcomes(self, rpc: Rpc, index: int, reply: object, count: int) -> bytes:
         """Return the outcome of each of `count` keys in a replica's reply."""

@@ -13,8 +13,9 @@ from typing import Final
 
 from kvnode.config import StoreConfig
 from kvnode.core.marks import mark
+from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import KeyState
-from kvnode.core.purge_plan import NEVER_MS, dead_ms, due_ms
+from kvnode.core.purge_plan import NEVER_MS, dead_ms, due_ms, ripe_ms
 from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.view import Placement
 from kvnode.server.repair.purge.due_index import DueIndex
@@ -58,7 +59,7 @@ class Reminders:
         self._clock = clock
         self._busy = busy
         self.lag_ms = _LAG_MS + self._view.max_offset_ms
-        """The age of a batch's ballot. Every replica's majority time has reached it, and puts are newer (R272)."""
+        """How long a batch waits, so that every replica's majority time has caught up, and puts are newer (R272)."""
         self.caused_checks = 0
         """How many checks the latest writes will need. The scheduler turns them into tokens (R230)."""
         self._epoch = self._view.epoch
@@ -95,7 +96,9 @@ class Reminders:
 
     def due_ms(self, store: StoreConfig, key_state: KeyState) -> int:
         """Return when the purge next has work on a row of `store`, or `NEVER_MS`."""
-        return due_ms(key_state, self._view.settle_after_ms_in(store), self.lag_ms, self.held_ms(store))
+        # In a budget, every second for which an expired value waits takes room from live ones.
+        may_lag = not store.bytes_max and self.lag_ms <= _HELD_MS
+        return due_ms(key_state, self._view.settle_after_ms_in(store), self.lag_ms, self.held_ms(store), may_lag)
 
     def remind(self, key: bytes, time_ms: int, now_ms: int) -> bool:
         """Have `key` checked at `time_ms`, or now if that has passed. Return whether that needed an entry."""
@@ -106,6 +109,8 @@ class Reminders:
         dies_ms = dead_ms(after)
         if dies_ms == NEVER_MS or (after.settled and not after.overlay):
             return
+        if not dies_ms and not after.overlay and has_txn_state(after.committed.dedup_table):
+            return  # the tombstone is not ripe before its transaction has ended, as when that creates the key
         placement = self._view.of_key(key)
         if not self.is_purger(placement):
             return
@@ -115,14 +120,18 @@ class Reminders:
             if died_ms < dies_ms:
                 self.caused_checks += 1
             return
-        before_ms = self.due_ms(placement.store, before)
         after_ms = self.due_ms(placement.store, after)
-        if after_ms < before_ms or before_ms <= now_ms:  # an overdue key may have left the index, to wait for a replica
+        if key in self._busy:  # if the purge's own tombstones earned tokens, a mass expiry would run unpaced
             self.remind(key, after_ms, now_ms)
-        # If the purge's own rounds earned tokens, each would pay for the next, and a mass expiry would run unpaced.
-        if after_ms != before_ms and key not in self._busy:
-            needs_round = after_ms == dies_ms
-            self.caused_checks += 2 if needs_round else 1
+            return
+        before_ms = self.due_ms(placement.store, before)
+        # After a renewal, the entry may be later than `before_ms`. An overdue key may have left to wait for a replica.
+        if dies_ms < died_ms or after_ms < before_ms or before_ms <= now_ms:
+            self.remind(key, after_ms, now_ms)
+        if after_ms != before_ms:
+            grace_ms = self._view.settle_after_ms_in(placement.store)
+            needs_tombstone = after_ms == dies_ms or after_ms < ripe_ms(after, grace_ms) + self.lag_ms
+            self.caused_checks += 2 if needs_tombstone else 1
 
     @property
     def is_incomplete(self) -> bool:

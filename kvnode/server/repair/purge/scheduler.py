@@ -1,7 +1,8 @@
 """Take each dead key when it is due, and give it to a batch or to an ordinary round (R35, R271).
 
     The row is                                    The key
-    ripe, and all replicas can take part          joins a batch
+    ripe, and all replicas can take part          joins a batch that removes it
+    an expired value, and all can take part       joins a batch that leaves a tombstone (R290)
     a ripe tombstone, and a replica cannot        leaves the index, and its partition is walked when the replica can
     not due, as after a renewal                   returns to the index
     anything else that is due                     gets a round on a quorum, and returns to the index
@@ -13,6 +14,7 @@ the writers. The later the purge is, the more batches and rounds run at once.
 
 from __future__ import annotations
 
+from enum import IntEnum
 from functools import partial
 from typing import Final
 
@@ -22,7 +24,7 @@ from kvnode.config import Limits
 from kvnode.core.marks import mark
 from kvnode.core.model.operation import REWRITE, Result
 from kvnode.core.model.record import KeyState
-from kvnode.core.purge_plan import NEVER_MS, dead_ms, ripe_ms
+from kvnode.core.purge_plan import COMMIT_DELAY_MS, NEVER_MS, dead_ms, expirable_ms, ripe_ms
 from kvnode.server import messages as m
 from kvnode.server.cluster.promise_ceiling import Ceiling
 from kvnode.server.cluster.repair_budget import RepairBudget
@@ -55,9 +57,17 @@ too small for the pace, tokens are left over, and the groups grow.
 """
 _RETRY_MS: Final = 3000
 _REST_S: Final = 0.25
-"""The pause after a batch that has removed nothing, so that a replica that refuses all keys is not asked in a loop."""
+"""The pause after a removal that has failed for all keys, so that a refusing replica is not asked in a loop."""
 _SOON_MS: Final = round(1500 * INTERVAL_S)
 """A row walk speeds up while it finds keys that are due within this time."""
+
+
+class _Batch(IntEnum):
+    """The kind of batch that a key joins."""
+
+    NONE = 0
+    REMOVAL = 1
+    EXPIRY = 2
 
 
 class _Blocked:
@@ -103,6 +113,8 @@ class Purge:
         """The keys that are in a batch or a round."""
         self.reminders = Reminders(rpcs.peers, engine, self.index, registers.late_commits, walker, clock, self._busy)
         self._batches = PurgeBatches(rpcs, ceiling, clock, self._on_batch)
+        self._expiry_age_ms = min(self._view.max_offset_ms, COMMIT_DELAY_MS // 2)
+        """The age of an expiry's ballot. Every replica's ceiling covers it (R11), and its commit is not late (R270)."""
         self._due: list[bytes] = []
         """The keys that have been taken from the index, and are not checked yet. The last one comes first."""
         self._taken_ms = 0
@@ -113,7 +125,11 @@ class Purge:
         self._tokens = 0.0
         self._ticked_s = self._rests_until_s = clock.monotonic_s()
         self._is_armed = False
-        self.purged = 0
+
+    @property
+    def purged(self) -> int:
+        """The number of keys that this node's batches have removed."""
+        return self._batches.removed
 
     # -- the row walk
 
@@ -232,7 +248,7 @@ class Purge:
         """Check up to `count` due keys, start their batches, and return the number of keys."""
         loads = self._registers.loads
         bytes_max = min(_BYTES_MAX, loads.bytes_max)
-        batches: dict[int, list[Item]] = {}
+        batches: dict[tuple[int, bool], list[Item]] = {}
         checked = size_bytes = 0
         while self._due and checked < count and self._rounds < rounds_max:
             checked += 1
@@ -246,22 +262,25 @@ class Purge:
                 checked -= 1
                 break
             key_state = self._registers.get(key).latest
-            if self._joins_batch(key, placement, key_state, now_ms):
+            kind = self._choose_batch(key, placement, key_state, now_ms)
+            if kind is not _Batch.NONE:
                 self._busy.add(key)
-                batches.setdefault(placement.members, []).append((key, key_state.committed_ballot))
+                items = batches.setdefault((placement.members, kind is _Batch.EXPIRY), [])
+                items.append((key, key_state.committed_ballot))
             size_bytes += held_bytes(key_state)
             if size_bytes >= bytes_max or loads.is_full:  # more large rows would delay the group commit (R192)
                 break
-        for items in batches.values():
-            self._batches.start(self._view.of_key(items[0][0]), items, now_ms - self.reminders.lag_ms)
+        for (_, only_expires), items in batches.items():
+            time_ms = now_ms - (self._expiry_age_ms if only_expires else self.reminders.lag_ms)
+            self._batches.start(self._view.of_key(items[0][0]), items, time_ms, only_expires=only_expires)
         return checked
 
-    def _joins_batch(self, key: bytes, placement: Placement, key_state: KeyState, now_ms: int) -> bool:
-        """Return whether a key joins a batch. Otherwise start its round, have it checked again, or forget it."""
+    def _choose_batch(self, key: bytes, placement: Placement, key_state: KeyState, now_ms: int) -> _Batch:
+        """Return the batch that a key joins. Without one, start its round, have it checked again, or forget it."""
         reminders = self.reminders
         due_ms = reminders.due_ms(placement.store, key_state)
         if due_ms == NEVER_MS or not (key_state.settled or reminders.is_purger(placement)):
-            return False
+            return _Batch.NONE
         if due_ms > now_ms:
             reminders.remind(key, due_ms, now_ms)
         elif key_state.accepted_ballot:  # a round would preempt a write in progress, and the resolver decides others
@@ -270,14 +289,17 @@ class Purge:
         elif self._must_wait(placement, key_state):
             self._block(key, placement).count += 1
         else:
-            ripe_at_ms = ripe_ms(key_state, self._view.settle_after_ms_in(placement.store))
-            is_ripe = not key_state.overlay and ripe_at_ms + reminders.lag_ms <= now_ms
-            # `pop` relies on the tombstone of a computation's expired marker for a whole grace period (R206).
-            needs_tombstone = not key_state.committed.is_tombstone and is_queue_key(key.decode("latin-1"))
-            if is_ripe and not needs_tombstone and self._can_batch(placement):
-                return True
+            if not key_state.overlay and self._can_batch(placement):
+                past_ms = now_ms - reminders.lag_ms
+                is_ripe = ripe_ms(key_state, self._view.settle_after_ms_in(placement.store)) <= past_ms
+                # `pop` relies on the tombstone of a computation's expired marker for a whole grace period (R206).
+                if is_ripe and (key_state.committed.is_tombstone or not is_queue_key(key.decode("latin-1"))):
+                    return _Batch.REMOVAL
+                is_slow = placement.members & self._rpcs.peers.health_table.avoided != 0  # a round would not wait
+                if expirable_ms(key_state) <= past_ms and not is_slow:
+                    return _Batch.EXPIRY
             self._run_round(key, placement, key_state, now_ms)
-        return False
+        return _Batch.NONE
 
     def _run_round(self, key: bytes, placement: Placement, key_state: KeyState, now_ms: int) -> None:
         size_bytes = held_bytes(key_state)
@@ -313,21 +335,20 @@ class Purge:
             due_ms = self.reminders.due_ms(placement.store, key_state)
             self.reminders.remind(key, max(due_ms, now_ms + after_ms), now_ms)
 
-    def _on_batch(self, items: list[Item], failed: dict[bytes, int]) -> None:
-        self.purged += len(items) - len(failed)
-        if len(failed) == len(items) and self._batches.refusals:
+    def _on_batch(self, items: list[Item], failed: dict[bytes, int], only_expires: bool) -> None:
+        if len(failed) == len(items) and self._batches.refusals and not only_expires:
             self._rests_until_s = self._clock.monotonic_s() + _REST_S
         with self._rpcs.batcher:
             for key, ballot in items:
                 self._busy.discard(key)
                 if key in failed:
                     is_unchanged = self._registers.known(key).committed_ballot == ballot
-                    self._on_dropped_out(key, failed[key], is_unchanged=is_unchanged)
+                    self._on_dropped_out(key, failed[key], is_unchanged=is_unchanged, only_expires=only_expires)
                 elif (register := self._registers.peek(key)) is not None:
                     self._check_again(key, register.latest, 0)  # a new entry was ignored if it came due meanwhile
         self._check_due_keys_soon()
 
-    def _on_dropped_out(self, key: bytes, outcome: int, *, is_unchanged: bool) -> None:
+    def _on_dropped_out(self, key: bytes, outcome: int, *, is_unchanged: bool, only_expires: bool) -> None:
         """Handle a key that has dropped out of its batch."""
         placement = self._view.of_key(key)
         key_state = self._registers.known(key)
@@ -335,6 +356,8 @@ class Purge:
         died_ms = dead_ms(key_state)
         is_value_overdue = died_ms > 0 and died_ms + self.reminders.held_ms(placement.store) < now_ms + _RETRY_MS
         needs_round = is_unchanged and (outcome == m.PURGE_OTHER or is_value_overdue)
+        if only_expires:  # even if a repair has brought this node the tombstone, another replica may hold the value
+            needs_round = died_ms <= now_ms
         if needs_round and may_coordinate(self._view, placement):
             mark("purge-falls-back-to-round")
             self._run_round(key, placement, key_state, now_ms)

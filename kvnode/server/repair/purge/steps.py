@@ -4,6 +4,10 @@
     Settle     It has promised nothing since. It replaces the record with a settled tombstone, which counts as no key.
     Remove     It removes the row.
 
+A batch of expired values that are not ripe has one other step after the promise (R290):
+
+    Expire     It has promised nothing since. It commits a tombstone, as a round with this ballot would.
+
 Each key succeeds or fails on its own, and the reply waits until the step is durable for all of them.
 
 A removed key's Paxos promise must survive, so it is merged into the partition's *floor*. The floor is a ballot that
@@ -24,7 +28,7 @@ from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.record import KeyState
 from kvnode.core.model.version import ballot_greatest_at, ballot_ms
 from kvnode.core.paxos.register import Verdict
-from kvnode.core.purge_plan import is_half_purged, ripe_ms
+from kvnode.core.purge_plan import expirable_ms, is_half_purged, ripe_ms
 from kvnode.server import messages as m
 from kvnode.server.cluster.cluster_time import ClusterClock
 from kvnode.server.cluster.generation import DirectoryGeneration
@@ -43,7 +47,7 @@ _DEFERRED_S_MAX: Final = 60.0
 
 
 class PurgeSteps:
-    """Performs the three steps of a batch on this replica."""
+    """Performs the steps of a batch on this replica."""
 
     def __init__(
         self,
@@ -83,7 +87,8 @@ class PurgeSteps:
         if message.step == m.PURGE_PROMISE:
             self._promise_all(link, message)
             return
-        perform = self._settle if message.step == m.PURGE_SETTLE else self._remove
+        steps = {m.PURGE_SETTLE: self._settle, m.PURGE_REMOVE: self._remove, m.PURGE_EXPIRE: self._expire}
+        perform = steps[message.step]
         outcomes = bytes([perform(self._registers.get(key), ballot) for key, _ in message.items])
         self._reply_when_durable(link, message.number, outcomes)
 
@@ -96,13 +101,17 @@ class PurgeSteps:
         # Cluster time never falls below the stored majority time, so no read here can take a value for live again (R4).
         past_ms = min(ballot_ms(ballot), self._clock.majority_time_ms())
         self._save_time()
-        outcomes = [self._promise(self._registers.get(key), ballot, known, past_ms) for key, known in message.items]
+        only_expires: bool = message.only_expires
+        outcomes = [
+            self._promise(self._registers.get(key), ballot, known, past_ms, only_expires)
+            for key, known in message.items
+        ]
         self._reply_when_durable(link, message.number, bytes(outcomes))
 
     def _why_no_promise(self, message: m.PurgeStep) -> str:
         """Return why this replica can promise the ballot for no key, or else "", and raise the promise ceiling."""
         ballot = message.ballot
-        if self._defers_to_repairs(message):
+        if not message.only_expires and self._defers_to_repairs(message):
             return "is catching up"
         if ballot_ms(ballot) > self._clock.wall_ms() + self._view.max_offset_ms:  # the floor would block all new keys
             return "has a clock that is behind"
@@ -123,10 +132,26 @@ class PurgeSteps:
             return False
         return not any(is_half_purged(registers.known(key)) for key, _ in message.items)
 
-    def _promise(self, register: CachedRegister, ballot: Ballot, known: Ballot, past_ms: int) -> int:
+    def _promise(
+        self, register: CachedRegister, ballot: Ballot, known: Ballot, past_ms: int, only_expires: bool
+    ) -> int:
         if not register.holds_just(known):
             mark("purge-finds-other-row")
             return m.PURGE_OTHER
+        if only_expires:
+            if expirable_ms(register.latest) > past_ms:
+                mark("purge-finds-unexpired-value")
+                return m.PURGE_LATER
+        elif (outcome := self._check_ripe(register, past_ms)) != m.PURGE_DONE:
+            return outcome
+        if register.promise_purge(ballot) is not Verdict.DONE:
+            return m.PURGE_PROMISED
+        if register.is_dirty:  # a crash could otherwise bring back the value before this commit
+            self._registers.write(register)
+        return m.PURGE_DONE
+
+    def _check_ripe(self, register: CachedRegister, past_ms: int) -> int:
+        """Return PURGE_DONE if a row was ripe at `past_ms`, and otherwise the key's outcome."""
         grace_ms = self._view.settle_after_ms(register.key)
         if ripe_ms(register.latest, grace_ms) > past_ms:
             mark("purge-finds-unripe-row")
@@ -137,10 +162,13 @@ class PurgeSteps:
             # The coordinator does not know this time, but a round gives all replicas a ballot that is not before it.
             # That round's own commit may be a little late too, so a short wait must not cause another.
             return m.PURGE_OTHER if wait_ms > _RETRIED_MS_MAX else m.PURGE_LATER
-        if register.promise_purge(ballot) is not Verdict.DONE:
-            return m.PURGE_PROMISED
-        if register.is_dirty:  # a crash could otherwise bring back the value before this commit
-            self._registers.write(register)
+        return m.PURGE_DONE
+
+    def _expire(self, register: CachedRegister, ballot: Ballot) -> int:
+        tombstone = register.expire(ballot)
+        if not tombstone.body:
+            return m.PURGE_LATER
+        self._registers.commit(register.key, ballot, tombstone)
         return m.PURGE_DONE
 
     def _settle(self, register: CachedRegister, ballot: Ballot) -> int:

@@ -340,9 +340,10 @@ def purge_runs_during_joint_ring(patch: Patcher) -> None:
     """Purge during a joint ring, contacting only the old replicas and not the new ones."""
     plan = PurgeBatches._plan
 
-    def old_only(self: Any, placement: Any) -> Any:
+    def old_only(self: Any, placement: Any, only_expires: bool) -> Any:
         old = placement.voters.old.members
-        return [(step, tuple(at for at in replicas if old >> at & 1)) for step, replicas in plan(self, placement)]
+        steps = plan(self, placement, only_expires)
+        return [(step, tuple(at for at in replicas if old >> at & 1)) for step, replicas in steps]
 
     patch.setattr(PurgeBatches, "obstacle", lambda self, placement: None)
     patch.setattr(PurgeBatches, "_plan", old_only)

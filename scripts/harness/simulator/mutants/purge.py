@@ -125,9 +125,9 @@ def restart_loses_floors(patch: Patcher) -> None:
 def purge_skips_unreachable_replicas(patch: Patcher) -> None:
     plan = PurgeBatches._plan
 
-    def reachable(self: Any, placement: Any) -> Any:
+    def reachable(self: Any, *batch: Any) -> Any:
         up = self._peers.up
-        return [(step, tuple(at for at in replicas if up >> at & 1)) for step, replicas in plan(self, placement)]
+        return [(step, tuple(at for at in replicas if up >> at & 1)) for step, replicas in plan(self, *batch)]
 
     joint = Obstacle(WHOLE_RING, "joint")
     patch.setattr(PurgeBatches, "obstacle", lambda self, placement: joint if self._view.membership.is_joint else None)
@@ -137,8 +137,8 @@ def purge_skips_unreachable_replicas(patch: Patcher) -> None:
 def _leave_out_last_replica(patch: Patcher, short_step: int) -> None:
     plan = PurgeBatches._plan
 
-    def mutated(self: Any, placement: Any) -> Any:
-        return [(step, replicas[:-1] if step == short_step else replicas) for step, replicas in plan(self, placement)]
+    def mutated(self: Any, *batch: Any) -> Any:
+        return [(step, replicas[:-1] if step == short_step else replicas) for step, replicas in plan(self, *batch)]
 
     patch.setattr(PurgeBatches, "_plan", mutated)
 
@@ -155,9 +155,9 @@ def _overlook(patch: Patcher, is_dead_anyway: Callable[[KeyState, bytes], bool])
     """Make a replica whose row differs in some way take the coordinator's word, and settle whatever it holds."""
     promise, settle = PurgeSteps._promise, Register.settle
 
-    def promise_anyway(self: Any, register: Any, ballot: Any, known: Any, past_ms: int) -> int:
+    def promise_anyway(self: Any, register: Any, ballot: Any, known: Any, *rest: Any) -> int:
         if not is_dead_anyway(register.latest, known):
-            return promise(self, register, ballot, known, past_ms)
+            return promise(self, register, ballot, known, *rest)
         return m.PURGE_DONE if register.promise_purge(ballot) is Verdict.DONE else m.PURGE_PROMISED
 
     def settle_anyway(self: Any, ballot: Any) -> Any:
@@ -209,10 +209,30 @@ def purge_ignores_later_promises(patch: Patcher) -> None:
 def purge_trusts_the_time_of_its_ballot(patch: Patcher) -> None:
     promise = PurgeSteps._promise
 
-    def mutated(self: Any, register: Any, ballot: Any, known: Any, past_ms: int) -> int:
-        return promise(self, register, ballot, known, ballot_ms(ballot))
+    def mutated(self: Any, register: Any, ballot: Any, known: Any, past_ms: int, only_expires: bool) -> int:
+        return promise(self, register, ballot, known, ballot_ms(ballot), only_expires)
 
     patch.setattr(PurgeSteps, "_promise", mutated)
+
+
+def batch_expires_without_promises(patch: Patcher) -> None:
+    """Each replica expires its own copy, if that has expired, without knowing what the others hold."""
+    plan, expire = PurgeBatches._plan, PurgeSteps._expire
+
+    def without_promises(self: Any, placement: Any, only_expires: bool) -> Any:
+        return [(m.PURGE_EXPIRE, placement.owners)] if only_expires else plan(self, placement, only_expires)
+
+    def expire_anyway(self: Any, register: Any, ballot: Any) -> int:
+        register.promise_purge(ballot)
+        return expire(self, register, ballot)
+
+    patch.setattr(PurgeBatches, "_plan", without_promises)
+    patch.setattr(PurgeSteps, "_expire", expire_anyway)
+
+
+def batch_expires_the_outcomes_too(patch: Patcher) -> None:
+    expire = Register.expire
+    patch.setattr(Register, "expire", lambda self, ballot: Record(expire(self, ballot).body, b""))
 
 
 def purge_replies_before_the_sync(patch: Patcher) -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.fixed_schedules import catch, finished, put, settle, trio, watch, write
-from support.purge_steps import GRACE_S, absent_everywhere, purge_world, purge_world_at_step, removed_at
+from support.fixed_schedules import catch, finished, trio, watch, write
+from support.purge_steps import GRACE_S, absent_everywhere, has_value, purge_world, purge_world_at_step, removed_at
 
 from kvnode.core.model.version import ballot_ms
 from kvnode.server import messages as m
@@ -25,15 +25,15 @@ def test_a_tombstone_under_a_proposal_is_left_alone() -> None:
 @pytest.mark.reaches("purge-finds-key-busy")
 def test_a_value_that_expires_while_its_key_is_busy_is_removed_later() -> None:
     world, a, _, _ = trio()
-    put(world, b"v", a, ttl_ms=1500)
-    settle(world)
+    world.write("k", b"v", a, w=3, ttl_ms=1500)  # an overlay entry needs a round
+    world.run()
     reads = catch(world, m.ReadBatch, source=a)
     world.get("k", a, timeout_ms=3000)
     world.run(2.9)
     reads.stop()
-    assert not world.register(a, "k").latest.committed.is_tombstone
+    assert has_value(world, a)
     world.run(15.0)
-    assert world.register(a, "k").latest.committed.is_tombstone
+    assert not has_value(world, a)
 
 
 @pytest.mark.parametrize("step", [m.PURGE_PROMISE, m.PURGE_SETTLE])

@@ -94,7 +94,7 @@ def test_a_value_that_becomes_due_earlier_is_freed_at_its_new_time(how: str, ttl
     put(world, b"v", 0, ttl_ms=ttl_ms)
     world.run(0.1)
     SHORTENED[how](world)
-    world.run(2.2)
+    world.run(2.2 if how.startswith("eventual") else 4.7)  # a batch waits for the majority time, and a round does not
     assert not has_value(world, 0)
 
 

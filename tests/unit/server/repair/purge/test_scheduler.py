@@ -351,7 +351,7 @@ def test_values_that_expire_one_after_another_share_their_syncs() -> None:
     world = World(1, store=StoreConfig("default", replicas=1))
     for number in range(100):
         world.put(f"k{number}", b"v", 0, ttl_ms=3000 + 20 * number)  # their outcomes keep the purge from going on
-    world.run(2.5)
+    world.run(5.0)
     engine = world.hosts[0].engine
     before = engine.syncs
     world.run(4.0)
