@@ -195,6 +195,8 @@ class Injector(ObserverWrapper):
                 return await run()
             if outer is None:
                 own = _ProgramCall(method, callers.full_origin())
+                if method == "get_many" and own.origin.is_anonymous and current_request.served.get() is not None:
+                    return await run()  # the gateway reports an error for each key, so each is a call of its own
             else:  # the client makes this call for the program's, as for one key of a batch
                 if method == "get" and _is_cached(store, key, options):
                     return await run()  # the fault of a batch goes to a key that reaches the cluster
