@@ -120,8 +120,8 @@ class AimedWorkload:
     async def _observe(self, observer: Store, key: str, watched: list[int | None]) -> None:
         """Record what another client's watch and default read show, once the last write has had time to spread."""
         await asyncio.sleep(SPREAD_S)
-        if watched:
-            self.log.ok(self.log.invoke("watch", "read", key, mode="eventual"), watched[-1])
+        if watched:  # this asks no replica, so it need not follow a write with W = N while the watch's node is lost
+            self.log.ok(self.log.invoke("watch", "read", key, mode="eventual", copies=0), watched[-1])
         await self._read(observer, "observer", key, "default", self._timeout_s)
 
     async def _watch(self, observer: Store, key: str, watched: list[int | None]) -> None:

@@ -372,8 +372,9 @@ class Worker:
         """Make an eventual delete through `delete_prefix`, whose listing supplies the timestamp (R107)."""
         recorder = self._context.recorder
         index = recorder.invoke(self._name, "delete", key, None, **self._context.promised(act)._asdict())
-        try:
-            if await self._kv.delete_prefix(key, consistency="eventual", w=_w(act), timeout=act.timeout_ms / 1000):
+        timeout_s = act.timeout_ms / 1000
+        try:  # without the pattern, "e4" would also delete "e41"
+            if await self._kv.delete_prefix(key, match=key, consistency="eventual", w=_w(act), timeout=timeout_s):
                 recorder.ok(index)
             else:
                 recorder.fail(index, "not listed")
