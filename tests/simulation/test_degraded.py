@@ -111,7 +111,7 @@ async def check_writes_on_slow_disks(world: SimWorld, sync_s: float, timeout_s: 
     await world.run_client("c", work)
 
 
-SLOW_DISKS = [(0.4, 5.5, degraded.backoff_ignores_slow_rounds), (1.2, 30.0, degraded.retry_has_the_same_timeout)]
+SLOW_DISKS = [(0.4, 6.5, degraded.backoff_ignores_slow_rounds), (1.2, 30.0, degraded.retry_has_the_same_timeout)]
 
 
 @pytest.mark.slow

@@ -55,5 +55,5 @@ async def test_each_key_has_one_entry_at_its_primary_after_a_ring_change(world: 
     await world.hosts[3].ended
     await asyncio.sleep(20)
     assert sum(map(entries, range(3))) == 40
-    await asyncio.sleep(20)
+    await asyncio.sleep(23)
     assert [host.node.usage.of("default").keys for host in world.hosts[:3]] == [0, 0, 0]

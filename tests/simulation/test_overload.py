@@ -235,6 +235,7 @@ async def test_a_step_also_goes_to_another_replica_if_the_first_is_frozen(world)
 async def test_a_transaction_that_waits_for_a_silent_replica_loses_its_place(world):
     async with kvclient.connect(world.addresses, timeout=4 * STALLED_S) as kv:
         await asyncio.sleep(0.2)
+        await kv.put_many(dict.fromkeys(puts(world, "stalled", LIMIT_INITIAL), 0))  # new keys need no Prewrite (R291)
         world.hosts[1].node._table[m.Prewrite] = lambda link, message: None
         stalled = asyncio.create_task(kv.transact(puts(world, "stalled", LIMIT_INITIAL)))
         await asyncio.sleep(0.1)

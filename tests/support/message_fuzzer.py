@@ -73,7 +73,8 @@ class Fuzzer:
         shapes = _get_fields(type(message))
         for name in self.rng.choices(list(shapes), k=self.rng.choice((1, 1, 2))):
             is_restricted = (
-                isinstance(shapes[name], inspect.LiteralType) or getattr(shapes[name], "ge", None) is not None
+                isinstance(shapes[name], inspect.LiteralType | inspect.BoolType)
+                or getattr(shapes[name], "ge", None) is not None
             )
             is_new = is_restricted or self.rng.random() < 0.2
             value = self._extreme(shapes[name]) if is_new else self._near(getattr(message, name))
@@ -86,6 +87,8 @@ class Fuzzer:
         match shape:
             case inspect.IntType():
                 value = rng.choice([number for number in NUMBERS if shape.ge is None or number >= shape.ge])
+            case inspect.BoolType():
+                value = rng.random() < 0.5
             case inspect.StrType():
                 value = rng.choice(TEXTS)
             case inspect.BytesType():

@@ -18,6 +18,7 @@ KINDS = (*m.HANDSHAKES, *m.HEARTBEATS, *m.CLIENT_REQUESTS, *m.CLIENT_REPLIES, *m
 READ = m.reader(KINDS)
 SAMPLES: dict[Any, Any] = {
     int: 7,
+    bool: True,
     bytes: b"b",
     str: "s",
     dict[str, Any]: {"a": 1},
