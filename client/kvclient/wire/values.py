@@ -94,7 +94,7 @@ def tag_name(name: bytes) -> bytes:
     tag. The tag is the text between the key's first "{" and the next "}". If the tag is missing or empty, the result is
     empty.
     """
-    if ord("{") not in name:
+    if ord("{") not in name:  # a key without a tag then needs no search by `_find`
         return b""
     key_at = _find(name, 0, 0) + 1
     start = _find(name, ord("{"), key_at) + 1

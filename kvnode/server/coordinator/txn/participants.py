@@ -39,7 +39,10 @@ from kvnode.server.runtime import Runtime
 _AT_ONCE_MAX: Final = 256
 """Maximum number of concurrent participant requests of one transaction."""
 _LARGE_CALLS_MIN: Final = 16
-"""A smaller transaction would save little, and the next write of each key would need a prepare at its first replica."""
+"""A transaction with this many secondaries runs the steps of its new keys here (R291).
+
+A smaller one would save too little to make up for the prepare that each key's next write then needs.
+"""
 
 MakeRequest = Callable[[int, int, bytes], m.TxnRequest]
 """Builds a participant request from its request number, its epoch and the row key."""

@@ -295,7 +295,7 @@ class Purge:
                 # `pop` relies on the tombstone of a computation's expired marker for a whole grace period (R206).
                 if is_ripe and (key_state.committed.is_tombstone or not is_queue_key(key.decode("latin-1"))):
                     return _Batch.REMOVAL
-                is_slow = placement.members & self._rpcs.peers.health_table.avoided != 0  # a round would not wait
+                is_slow = placement.members & self._rpcs.peers.health_table.avoided != 0  # a round needs only a quorum
                 if expirable_ms(key_state) <= past_ms and not is_slow:
                     return _Batch.EXPIRY
             self._run_round(key, placement, key_state, now_ms)
