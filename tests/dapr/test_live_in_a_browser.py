@@ -414,19 +414,26 @@ async def test_a_loop_of_puts_is_a_write_in_progress_and_makes_no_replica_stale(
             await kv.put("app||busy", number, consistency="strong", w=3)
             longest_s = max(longest_s, time.monotonic() - began_s)
 
-    async with kvclient.connect(playground.addresses, timeout=30) as kv, asyncio.timeout(60):
+    # Only some answers catch a write. A click can take a second on a busy machine, so ask the gateway directly.
+    async with kvclient.connect(playground.addresses, timeout=30) as kv, asyncio.TaskGroup() as tasks:
         await kv.put("app||busy", 0, w=3)
-        await search(page, "busy", "Open")
-        writer = asyncio.create_task(write(kv))
-        while states.total() < 30 or not states["writing"]:
-            await page.get_by_role("button", name="Reload").click()
-            await expect(page.locator("#copies .state")).to_have_count(3)
-            async with page.expect_response("**/live/explain?*") as answer:
-                await page.get_by_role("button", name="Reload").click()
-            states.update(row[1] for row in (await (await answer.value).json())["rows"])
-        await expect(page.locator("#copies")).to_contain_text("a write in progress")
+        writer, caught = tasks.create_task(write(kv)), None
+        with caller(playground) as http:
+            for _ in range(3000):
+                reply = await asyncio.to_thread(http.get, "/live/explain", params={"store": "default", "key": "busy"})
+                shown = [row[1] for row in reply.json()["rows"]]
+                states.update(shown)
+                caught = reply.json() if "writing" in shown else caught
+                if caught and states.total() >= 30:
+                    break
         writer.cancel()
+    assert caught, states
     assert not states["stale"] or longest_s > CATCH_UP_S / 2, "each put has reached all replicas quickly"
+
+    async with await page.route("**/live/explain?*", lambda route: route.fulfill(json=caught)):
+        await search(page, "busy", "Open")
+        await expect(page.locator("#copies")).to_contain_text("a write in progress")
+    await page.get_by_role("button", name="Reload").click()
     await expect(page.locator("#copies .state")).to_have_text(["current"] * 3)
 
 
