@@ -24,7 +24,7 @@ from kvclient.health import (
     replicas_needed,
     serves_strong_calls,
 )
-from kvclient.item import item_content, item_expires_ms, item_from_body
+from kvclient.item import UnmergedItem, item_content, item_expires_ms, item_from_body
 from kvclient.net.addressing import url
 from kvclient.net.addressing.addresses import Address, parse_seeds
 from kvclient.net.addressing.program import program_named
@@ -71,7 +71,7 @@ __all__ = [  # noqa: RUF022
     # Follow a long count or delete.
     "reporting_progress",
     # Convert between items and their stored form.
-    "item_content", "item_expires_ms", "item_from_body",
+    "UnmergedItem", "item_content", "item_expires_ms", "item_from_body",
     # Write a key with an exact expiry time.
     "BackdatedId",
     # Bound a sum from above in a transaction.

@@ -39,6 +39,7 @@ from kvclient.internal import (
     BoundedAdd,
     Glob,
     Partitions,
+    UnmergedItem,
     each,
     folders,
     open_listing,
@@ -435,7 +436,7 @@ class StateStore:
     def _entry_or_error(self, result: Item | KvError | None) -> Entry | KvError | None:
         try:
             return self._entry(result) if isinstance(result, Item) else result
-        except KvError as error:  # a newer client has written the value
+        except KvError as error:  # several siblings, or a value that a newer client has written
             return error
 
     def _check_value(self, save: Save) -> None:
@@ -523,6 +524,11 @@ class StateStore:
         expires = "" if item.expires_at is None else item.expires_at.strftime("%Y-%m-%dT%H:%M:%SZ")
         if self._returns_siblings:
             return Entry(_siblings_json(item), True, item.etag, expires)
+        if isinstance(item, UnmergedItem):  # a save that starts from one sibling would drop the others (R282)
+            raise kvclient.SeveralSiblings(
+                f"the key has {len(item.apart())} siblings, and so no single value: read them all with the metadata"
+                " `siblings: true`, and save the merged value with that read's ETag"
+            )
         return Entry(item.raw, item.is_json, item.etag, expires)
 
     def _convert_error(self, call: Call, key: str, result: Result | KvError) -> Result | StateError:

@@ -479,18 +479,25 @@ async def test_an_increment_of_a_counter_is_strong(make_cluster: Any) -> None:
     await cluster.close()
 
 
-@pytest.mark.parametrize("word", ["true", "false"])
-async def test_a_read_returns_the_latest_sibling_or_all_of_them(make_cluster: Any, word: str) -> None:
+async def test_a_read_returns_all_siblings_or_fails(make_cluster: Any) -> None:
     cluster = make_cluster(merging=("siblings",))
     await cluster.start()
     kv = await cluster.connect()
     for value in (kvclient.RawJson('{"n": 1.0}'), b"\xff", "latest"):
         await kv.store("siblings").put("k", value, beside=True)
-    store = StateStore(kv, DaprStore("dapr", "siblings")).with_siblings({"siblings": word})
-    entry = await store.get("k")
-    assert entry is not None
-    assert entry.data == {"true": b'[{"n": 1.0},"/w==","latest"]', "false": b'"latest"'}[word]
-    assert await store.get_many(["k", "none"]) == [entry, None]
+    await kv.store("siblings").put("alone", "only")
+    store = StateStore(kv, DaprStore("dapr", "siblings"))
+    with pytest.raises(StateError, match=r"has 3 siblings.*`siblings: true`") as raised:
+        await store.with_siblings({"siblings": "false"}).get("k")
+    several, alone = await store.get_many(["k", "alone"])
+    assert (several.message, several.kind, alone.data) == (raised.value.message, Kind.FAILED, b'"only"')
+
+    view = store.with_siblings({"siblings": "true"})
+    entry = await view.get("k")
+    assert entry.data == b'[{"n": 1.0},"/w==","latest"]'
+    assert await view.get_many(["k", "none"]) == [entry, None]
+    await store.save(Save("k", RawJson('"merged"'), etag=entry.etag))
+    assert (await store.get("k")).data == b'"merged"'
     await cluster.close()
 
 
