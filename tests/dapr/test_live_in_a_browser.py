@@ -418,14 +418,14 @@ async def test_a_loop_of_puts_is_a_write_in_progress_and_makes_no_replica_stale(
     async with kvclient.connect(playground.addresses, timeout=30) as kv, asyncio.TaskGroup() as tasks:
         await kv.put("app||busy", 0, w=3)
         writer, caught = tasks.create_task(write(kv)), None
+        give_up_s = time.monotonic() + 120
         with caller(playground) as http:
-            for _ in range(3000):
+            while not (caught and states.total() >= 30) and time.monotonic() < give_up_s:
                 reply = await asyncio.to_thread(http.get, "/live/explain", params={"store": "default", "key": "busy"})
                 shown = [row[1] for row in reply.json()["rows"]]
                 states.update(shown)
-                caught = reply.json() if "writing" in shown else caught
-                if caught and states.total() >= 30:
-                    break
+                if "writing" in shown and set(shown) <= {"writing", "current"}:
+                    caught = reply.json()
         writer.cancel()
     assert caught, states
     assert not states["stale"] or longest_s > CATCH_UP_S / 2, "each put has reached all replicas quickly"
