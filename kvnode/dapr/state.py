@@ -28,7 +28,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from itertools import batched
-from typing import NamedTuple, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 import kvclient
 from kvclient import Consistency, Item, KvError, RawJson
@@ -130,7 +130,8 @@ class StateStore:
         self._store = self._open_store(kv)
         self._prefix = settings.key_prefix
         self._has_prefixed_keys = has_prefixed_keys
-        self._returns_siblings = False
+        self._siblings: Literal["refuse", "all", "latest"] = "refuse"
+        """What a read does with a key that has several siblings."""
         self._deadline_s: float | None = None
         self._last_start_s: float | None = None
 
@@ -159,7 +160,13 @@ class StateStore:
         if not wants_siblings(metadata):
             return self
         view = copy.copy(self)
-        view._returns_siblings = True
+        view._siblings = "all"
+        return view
+
+    def read_only(self) -> StateStore:
+        """Return a view for an API that cannot save, whose reads may therefore return one of several siblings."""
+        view = copy.copy(self)
+        view._siblings = "all" if self._siblings == "all" else "latest"
         return view
 
     def with_consistency(self, consistency: Consistency) -> StateStore:
@@ -215,7 +222,10 @@ class StateStore:
     async def get(
         self, key: str, consistency: Consistency | None = None, max_age_s: float | None = None
     ) -> Entry | None:
-        """Return the current entry of `key`, or None if the key is missing, deleted or expired."""
+        """Return the current entry of `key`, or None if the key is missing, deleted or expired.
+
+        The read of a key with several siblings fails, except in a view from `with_siblings` or `read_only`.
+        """
         name = self._cluster_key(key)
         try:
             item = await self._store.get(name, consistency=consistency, timeout=self.left_s(), max_age=max_age_s)
@@ -522,12 +532,12 @@ class StateStore:
 
     def _entry(self, item: Item) -> Entry:
         expires = "" if item.expires_at is None else item.expires_at.strftime("%Y-%m-%dT%H:%M:%SZ")
-        if self._returns_siblings:
+        if self._siblings == "all":
             return Entry(_siblings_json(item), True, item.etag, expires)
-        if isinstance(item, UnmergedItem):  # a save that starts from one sibling would drop the others (R282)
+        if isinstance(item, UnmergedItem) and self._siblings == "refuse":  # the next save would drop the others (R282)
             raise kvclient.SeveralSiblings(
                 f"the key has {len(item.apart())} siblings, and so no single value: read them all with the metadata"
-                " `siblings: true`, and save the merged value with that read's ETag"
+                " `siblings: true` (over HTTP, ?metadata.siblings=true), and save the merged value with that ETag"
             )
         return Entry(item.raw, item.is_json, item.etag, expires)
 

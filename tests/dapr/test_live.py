@@ -196,6 +196,11 @@ async def test_only_the_gateway_of_up_shows_every_store_and_edits_only_text(
         async with httpx.AsyncClient(base_url=f"http://{await served.get()}/live", timeout=30) as http:
             stores = (await http.get("/stores")).json()
             shown = [(await http.get("/key", params={"store": "undeclared", "key": key})).json() for key in values]
+            for value in (1, 2):
+                await kv.store("siblings").put("several", value, beside=True)
+            several = (await http.get("/key", params={"store": "siblings", "key": "several"})).json()
+            assert "the latest of 2 siblings" in several["read_only"]
+            assert not several["may_delete"]
             counter = {"store": "undeclared", "key": "lock-tokens", "etag": shown[0]["etag"], "kind": "json"}
             for method in ("DELETE", "PUT"):
                 refused = await http.request(method, "/key", params=counter, content=b"0")

@@ -24,6 +24,7 @@ CAUSES: list[tuple[kvclient.KvError, Kind, Outcome]] = [
     (kvclient.OutcomeUnknown("c"), Kind.UNKNOWN, "unknown"),
     (kvclient.InternalError("c"), Kind.FAILED, "not applied"),
     (kvclient.StoreFull("c"), Kind.FAILED, "not applied"),
+    (kvclient.SeveralSiblings("c"), Kind.FAILED, kvclient.SeveralSiblings.outcome),
     (kvclient.KvError("c"), Kind.FAILED, "not applied"),
 ]
 
@@ -42,7 +43,7 @@ def test_the_causes_cover_every_client_error_class() -> None:
     tried = {type(cause) for cause, _, _ in CAUSES}
     raised = {each for each in kvclient.KvError.__subclasses__() if ".integrations." not in each.__module__}
     raised = {each for each in raised if not each.__name__.startswith("_")}  # these never leave the client
-    of_items = {kvclient.ResultUnavailable, kvclient.SeveralSiblings}
+    of_items = {kvclient.ResultUnavailable}
     assert raised - of_items - {kvclient.ConfigError, kvclient.LockLost, kvclient.LockNotAcquired} <= tried
 
 

@@ -12,7 +12,7 @@ from support.scripted_cluster import with_w_1
 import kvclient
 from kvclient import RawJson
 from kvclient.internal import folders
-from kvnode.dapr import errors
+from kvnode.dapr import configuration, errors
 from kvnode.dapr import state as states
 from kvnode.dapr.errors import Call, Kind, StateError
 from kvnode.dapr.options import Delete, Save
@@ -491,6 +491,8 @@ async def test_a_read_returns_all_siblings_or_fails(make_cluster: Any) -> None:
         await store.with_siblings({"siblings": "false"}).get("k")
     several, alone = await store.get_many(["k", "alone"])
     assert (several.message, several.kind, alone.data) == (raised.value.message, Kind.FAILED, b'"only"')
+
+    assert (await configuration.get(store, ["k"], None, lambda size, call: None))["k"].value == "latest"
 
     view = store.with_siblings({"siblings": "true"})
     entry = await view.get("k")
