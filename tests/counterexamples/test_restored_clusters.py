@@ -205,6 +205,35 @@ def a_replacement_drops_the_rows_of_its_backup() -> None:
     restored(main, [backup()] * 3)
 
 
+def a_replacement_does_not_serve_until_it_has_the_ring_that_admits_it() -> None:
+    """Its peers welcome it before their ring arrives. In its own ring it is a replica, with the rows of its backup."""
+    other = backup("other")
+
+    async def main(world: SimWorld) -> None:
+        await world.serving()
+        world.crash(2)
+        start_from(world, 2, other)
+        await asyncio.sleep(3)
+        handlers, held = world.hosts[2].node.lifecycle._handlers, []
+        on_ring, handlers[m.Ring] = handlers[m.Ring], lambda *arguments: held.append(arguments)
+        replacing = asyncio.create_task(change(world, "replace", "n3"))
+        await asyncio.sleep(5)
+        assert held
+        assert all(world.hosts[2].node.peers.up >> peer & 1 for peer in (0, 1)), "both have welcomed it"
+        async with kvclient.connect(world.addresses) as kv:
+            await asyncio.sleep(1)
+            eventual_get = m.Get(0, b"default\0" + KEYS[0].encode(), 0, 1, 500, 0)
+            reply = await kv._pool.links["n3"].send_request(eventual_get, world.loop.now_s + 1)
+        claim(isinstance(reply, m.Failed), "a read returns a value that this cluster never had")
+        handlers[m.Ring] = on_ring
+        for arguments in held:
+            on_ring(*arguments)
+        await replacing
+        assert await values(world) == {"saved"}
+
+    restored(main, [backup()] * 3)
+
+
 def a_replacement_drops_rows_that_its_outdated_file_has_misplaced() -> None:
     """Its cluster file lacks `hash_tags`, so a key of its backup lies in a partition to which it does not belong."""
     tagged = replace(CONFIG, stores={**CONFIG.stores, "default": StoreConfig(hash_tags=True)})
@@ -335,6 +364,11 @@ CASES = [
         "R42, R163",
         a_replacement_drops_rows_that_its_outdated_file_has_misplaced,
         membership.returning_replica_keeps_old_rows,
+    ),
+    Case(
+        "R1, R147",
+        a_replacement_does_not_serve_until_it_has_the_ring_that_admits_it,
+        mutants.welcome_from_a_later_ring_counts,
     ),
     Case("R124, R147", a_restored_node_keeps_the_placement_of_its_rows, mutants.restored_node_drops_its_host_labels),
 ]

@@ -39,6 +39,12 @@ def backups_are_compared_in_every_epoch(patch: Patcher) -> None:
     patch.setattr(Identities, "_placing", lambda own: own._view.digest ^ int(own.restored_from or "0", 16))
 
 
+def welcome_from_a_later_ring_counts(patch: Patcher) -> None:
+    """A replacement serves in its outdated ring, in which it is a full replica."""
+    note = Identities.on_bound_by
+    patch.setattr(Identities, "on_bound_by", lambda identities, name, epoch: note(identities, name, 0))
+
+
 def restored_node_drops_its_host_labels(patch: Patcher) -> None:
     follow = Handshakes.follow_older_placement
 
