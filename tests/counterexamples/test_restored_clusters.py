@@ -17,6 +17,7 @@ from support.fixed_schedules import Case, both_ways, claim
 from support.simulated_backups import KEYS, LATER_MS, LOST, backup, start_from
 
 import kvclient
+from kvclient.wire import codes
 from kvnode.config import Config, StoreConfig, local
 from kvnode.core.placement import without_hosts
 from kvnode.server import messages as m
@@ -214,17 +215,21 @@ def a_replacement_does_not_serve_until_it_has_the_ring_that_admits_it() -> None:
         world.crash(2)
         start_from(world, 2, other)
         await asyncio.sleep(3)
-        handlers, held = world.hosts[2].node.lifecycle._handlers, []
-        on_ring, handlers[m.Ring] = handlers[m.Ring], lambda *arguments: held.append(arguments)
+        held = []
+        handlers = world.hosts[2].node.lifecycle._handlers
+        on_ring = handlers[m.Ring]
+        handlers[m.Ring] = lambda *arguments: held.append(arguments)
         replacing = asyncio.create_task(change(world, "replace", "n3"))
         await asyncio.sleep(5)
         assert held
         assert all(world.hosts[2].node.peers.up >> peer & 1 for peer in (0, 1)), "both have welcomed it"
         async with kvclient.connect(world.addresses) as kv:
             await asyncio.sleep(1)
-            eventual_get = m.Get(0, b"default\0" + KEYS[0].encode(), 0, 1, 500, 0)
+            name = b"default\0" + KEYS[0].encode()
+            eventual_get = m.Get(number=0, name=name, strong=0, r=1, timeout_ms=500, explain=0)
             reply = await kv._pool.links["n3"].send_request(eventual_get, world.loop.now_s + 1)
-        claim(isinstance(reply, m.Failed), "a read returns a value that this cluster never had")
+        claim(isinstance(reply, m.Failed), f"a read returns a value that this cluster never had: {reply}")
+        assert reply.code == codes.NOT_CONNECTED
         handlers[m.Ring] = on_ring
         for arguments in held:
             on_ring(*arguments)
