@@ -1,7 +1,8 @@
 """Selects the tests to run. The quick suite leaves out slow tests and samples long series and property tests.
 
 `--all` runs everything, and `--rest` everything that the quick suite does not run in full. `--fast` runs
-the part of the quick suite that `fast_tier` selects. A file or test that is named runs in full.
+the part of the quick suite that `fast_tier` selects. A file or test that is named runs in full. CI adds
+`--sample-long` to `--all`, in order to end within an hour.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from scripts.harness.simulator import marks
 from scripts.harness.simulator.compiled import ORACLE_IS_OPTIONAL
 
 SLOW_MARKERS = ("slow", "extras")
+LONG_STEP = 4
 SLOW_MODULE = re.compile(rf"^pytestmark = .*\bmark\.({'|'.join(SLOW_MARKERS)})\b", re.MULTILINE)
 
 settings.register_profile("ci", derandomize=True, deadline=None, database=None)
@@ -53,6 +55,7 @@ def short_path(short_paths: Path) -> Path:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run the slow tests and every case of the long series")
     parser.addoption("--rest", action="store_true", help="run only what the quick suite leaves out or samples")
+    parser.addoption("--sample-long", action="store_true", help=f"run one in {LONG_STEP} of the tests marked `long`")
     parser.addoption("--fast", action="store_true", help="run only the tests of the database that start no process")
     parser.addoption("--rewrite-transcripts", action="store_true", help="update the message flows in the guided tour")
 
@@ -109,6 +112,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         deselected = deferred if _is_quick(config) else set()
     if config.option.fast:
         deselected |= {item for item in items if not fast_tier.includes(item)}
+    if config.option.sample_long:
+        long = [item for item in items if item.get_closest_marker("long")]
+        deselected |= set(long) - set(long[::LONG_STEP])
     config.hook.pytest_deselected(items=list(deselected))
     items[:] = [item for item in items if item not in deselected]
     compiled = is_compiled()

@@ -19,7 +19,7 @@ from support.real_clusters import PROGRAM, ROOT, kvnode
 from kvnode.tools.chaos import program_watchdog
 from kvnode.tools.chaos.program import Program
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 adopts_orphans = pytest.mark.skipif(sys.platform != "linux", reason="only Linux can let the watchdog adopt orphans")
 
 QUICK = ("--nodes", "1", "--faults", "pause", "--seed", "31")

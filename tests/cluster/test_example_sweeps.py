@@ -6,7 +6,7 @@ import sys
 import pytest
 from support.real_clusters import ROOT, kvnode
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 METERED = """
 import asyncio, httpx, kvclient

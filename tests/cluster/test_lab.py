@@ -13,7 +13,7 @@ from support.real_clusters import PROGRAM
 from kvnode.local import statefile
 from kvnode.tools.lab import experiments
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 LAB = (sys.executable, "-c", PROGRAM, "lab")
 

@@ -20,7 +20,7 @@ from kvclient import KvError
 from kvnode.tools.bulk.continuous import reader, writer
 from kvnode.tools.bulk.continuous.point import Point
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 def until(holds: Callable[[], object]) -> None:

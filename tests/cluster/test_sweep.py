@@ -21,7 +21,7 @@ from kvnode.tools.chaos.sweep.report import Report
 from kvnode.tools.chaos.sweep.runner import CutShortError, Findings, started
 from kvnode.tools.chaos.sweep.trials import Sweep
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 HEADER = "import os, sys, kvclient.sync; from kvclient import KvError; kv = kvclient.sync.connect(timeout=60)"
 GATEWAY = """
