@@ -57,7 +57,7 @@ async def get(
 
     Missing keys are omitted. Raises StateError if any key cannot be read.
     """
-    store = store.read_only().with_consistency(consistency or "strong")
+    store = store.with_latest_sibling().with_consistency(consistency or "strong")
     try:
         keys = list(dict.fromkeys(keys)) or await _all_keys(store)
         settings = {}

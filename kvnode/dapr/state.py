@@ -163,8 +163,8 @@ class StateStore:
         view._siblings = "all"
         return view
 
-    def read_only(self) -> StateStore:
-        """Return a view for an API that cannot save, whose reads may therefore return one of several siblings."""
+    def with_latest_sibling(self) -> StateStore:
+        """Return a view whose reads return the latest sibling instead of failing, for an API that cannot save."""
         view = copy.copy(self)
         view._siblings = "all" if self._siblings == "all" else "latest"
         return view
@@ -224,7 +224,7 @@ class StateStore:
     ) -> Entry | None:
         """Return the current entry of `key`, or None if the key is missing, deleted or expired.
 
-        The read of a key with several siblings fails, except in a view from `with_siblings` or `read_only`.
+        The read of a key with several siblings fails, except in a view from `with_siblings` or `with_latest_sibling`.
         """
         name = self._cluster_key(key)
         try:

@@ -46,7 +46,7 @@ async def debit(tx, receipt="", **options):
     return left
 
 
-def pay(receipt):
+def charge(receipt):
     return partial(debit, receipt=receipt)
 
 
@@ -68,7 +68,7 @@ async def commits(kv, *receipts):
 @simulated
 async def test_waiting_calls_see_each_other_in_order_and_commit_once(sim, kv):
     receipts = [f"receipt/{number}" for number in range(20)]
-    assert await together(kv, *map(pay, receipts)) == list(range(99, 79, -1))
+    assert await together(kv, *map(charge, receipts)) == list(range(99, 79, -1))
     assert await values(kv, "credit", *receipts) == [80, *range(99, 79, -1)]
     assert await commits(kv, *receipts) == 1
 
@@ -90,7 +90,7 @@ async def test_a_function_that_raises_leaves_no_write_and_ends_no_other_call(sim
     async def regret(tx):
         raise LookupError(await debit(tx, "b"))
 
-    a, b, c = await together(kv, pay("a"), regret, pay("c"))
+    a, b, c = await together(kv, charge("a"), regret, charge("c"))
     assert (a, repr(b), c) == (99, "LookupError(98)", 98)
     assert await values(kv, "credit", "a", "b", "c") == [98, 99, None, 98]
     assert await commits(kv, "a", "c") == 1
@@ -112,7 +112,7 @@ async def test_no_call_returns_or_raises_what_a_failed_commit_has_shown_it(sim, 
     seen, puts = [], []
     async with kvclient.connect() as other:
         await other.get("credit")
-        written, read, raised = await together(kv, pay("a"), look, complain)
+        written, read, raised = await together(kv, charge("a"), look, complain)
         await asyncio.gather(*puts)
     assert (written, read, repr(raised)) == (49, 49, "LookupError(49)")
     assert seen == [99, 49]
@@ -132,7 +132,7 @@ async def test_a_refused_condition_or_value_ends_only_its_own_call(sim, kv):
         await debit(tx, "d")
         tx.put("odd", object())
 
-    a, *errors, e = await together(kv, pay("a"), keep_absent, too_large, no_json, pay("e"))
+    a, *errors, e = await together(kv, charge("a"), keep_absent, too_large, no_json, charge("e"))
     assert list(map(type, errors)) == [kvclient.EtagMismatch, kvclient.InvalidRequest, kvclient.InvalidRequest]
     assert errors[0].key == "absent"
     assert await values(kv, "credit", *"abcde") == [98, a, None, None, None, e]
@@ -143,8 +143,8 @@ async def test_a_call_with_a_lease_commits_alone_and_a_lost_lease_ends_only_that
     async with kv.lock("old", ttl=30) as lost:
         pass
     async with kv.lock("held", ttl=30) as held:
-        leased = [kv.atomically(pay(receipt), lease=lease) for receipt, lease in (("b", held), ("c", lost))]
-        results = await together(kv, pay("a"), *leased, pay("d"))
+        leased = [kv.atomically(charge(receipt), lease=lease) for receipt, lease in (("b", held), ("c", lost))]
+        results = await together(kv, charge("a"), *leased, charge("d"))
     assert type(results.pop(2)) is kvclient.LockNotAcquired
     assert sorted(results) == [97, 98, 99]
     assert await commits(kv, "a", "b", "d") == 1 + await commits(kv, "a", "d")
@@ -156,7 +156,7 @@ async def test_a_nested_call_does_not_wait_for_the_turn_of_its_caller(sim, kv):
         left = await debit(tx, "b")
         return left, (await kv.snapshot(["credit"]))["credit"].value
 
-    a, (left, stored) = await together(kv, pay("a"), outer)
+    a, (left, stored) = await together(kv, charge("a"), outer)
     assert (a, left) == (99, 98)
     assert stored in (100, 99)
 
@@ -181,7 +181,7 @@ async def test_a_call_that_is_cancelled_during_its_function_leaves_no_write_and_
         asyncio.current_task().cancel()
         await asyncio.sleep(0)
 
-    a, b, c = await together(kv, pay("a"), cancelled, pay("c"))
+    a, b, c = await together(kv, charge("a"), cancelled, charge("c"))
     assert (a, type(b), c) == (99, asyncio.CancelledError, 98)
     assert await values(kv, "credit", "b") == [98, None]
 
@@ -199,7 +199,7 @@ def after_debit(action):
 
 @simulated
 async def test_a_call_that_is_cancelled_before_its_batch_is_sent_leaves_no_write(sim, kv):
-    first = asyncio.ensure_future(kv.atomically(pay("a")))
+    first = asyncio.ensure_future(kv.atomically(charge("a")))
     assert await together(kv, after_debit(first.cancel)) == [99]
     assert (first.cancelled(), await values(kv, "credit", "a")) == (True, [99, None])
 
@@ -210,7 +210,7 @@ async def test_a_read_settles_the_commit_of_a_cancelled_call_and_the_others_take
         await asyncio.wait([first])
         return await values(kv, "a")
 
-    first = asyncio.ensure_future(kv.atomically(pay("a")))
+    first = asyncio.ensure_future(kv.atomically(charge("a")))
     cancel_soon = partial(asyncio.get_running_loop().call_later, 0.0001, first.cancel)
     last, [read] = await together(kv, after_debit(cancel_soon), read_after_cancel())
     assert first.cancelled()
@@ -252,7 +252,7 @@ async def test_a_call_ends_at_its_own_deadline_while_the_others_await_a_slow_com
     async def hasty():
         began_s = sim.now
         with pytest.raises(kvclient.OutcomeUnknown):
-            await kv.atomically(pay("a"), timeout=0.3)
+            await kv.atomically(charge("a"), timeout=0.3)
         return sim.now - began_s
 
     took_s, last = await together(kv, hasty(), after_debit(lambda: sim.faults.slow(*sim.nodes, delay="100ms")))
@@ -268,7 +268,7 @@ async def test_an_unknown_outcome_is_reported_to_each_call_that_wrote_and_to_no_
         for node in sim.nodes:
             sim.faults.pause(node)
 
-    a, read, last = await together(kv, pay("a"), look, after_debit(pause_all))
+    a, read, last = await together(kv, charge("a"), look, after_debit(pause_all))
     assert [type(a), type(last)] == [kvclient.OutcomeUnknown] * 2
     assert a is not last
     assert (a.retryable, read.outcome) == (False, "not applied")
@@ -277,7 +277,7 @@ async def test_an_unknown_outcome_is_reported_to_each_call_that_wrote_and_to_no_
 @simulated
 async def test_closing_the_client_ends_the_calls_of_a_batch(sim, kv):
     closing = []
-    a, _ = await together(kv, pay("a"), after_debit(lambda: closing.append(asyncio.ensure_future(kv.close()))))
+    a, _ = await together(kv, charge("a"), after_debit(lambda: closing.append(asyncio.ensure_future(kv.close()))))
     await closing[0]
     assert isinstance(a, kvclient.OutcomeUnknown | kvclient.NotConnected)
 
@@ -342,7 +342,7 @@ async def test_calls_of_other_stores_models_and_sessions_share_a_commit(sim, kv)
     session = kv.session()
     await kv.store("bills").put("credit", {"total": 0, "note": "kept"})
     bills = session.store("bills", model=Bill)
-    await together(kv, pay("a"), bills.atomically(bill), bills.atomically(bill))
+    await together(kv, charge("a"), bills.atomically(bill), bills.atomically(bill))
     stored = await kv.store("bills").get("credit")
     assert (stored.value, stored.created_at) == ({"total": 2, "note": "kept"}, (await kv.get("a")).created_at)
     assert await values(kv, "credit") == [97]
@@ -372,7 +372,7 @@ async def test_a_call_that_is_too_large_is_refused_even_if_the_next_call_replace
 def test_a_batch_stays_within_its_number_of_keys(monkeypatch):
     @simulated
     async def run(sim, kv):
-        assert await together(kv, *map(pay, "abcde")) == [99, 98, 97, 96, 95]
+        assert await together(kv, *map(charge, "abcde")) == [99, 98, 97, 96, 95]
         assert await commits(kv, *"abcde") == 3
 
     monkeypatch.setattr(batch, "KEYS_MAX", 3)
@@ -390,7 +390,7 @@ async def test_a_slow_function_does_not_delay_the_calls_before_it_and_need_not_r
         return await kv.atomically(function), round(sim.now - began_s)
 
     runs, began_s = [], sim.now
-    assert await together(kv, *map(timed, (pay("a"), slow, pay("c")))) == [(99, 0), (98, 1), (97, 1)]
+    assert await together(kv, *map(timed, (charge("a"), slow, charge("c")))) == [(99, 0), (98, 1), (97, 1)]
     assert runs == [98]
 
 
@@ -400,7 +400,7 @@ async def test_a_function_that_hangs_loses_its_turn_at_its_deadline(sim, kv):
         await debit(tx, "a")
         await asyncio.sleep(60)
 
-    hung, last = await together(kv, kv.atomically(hang, timeout=1), pay("b"))
+    hung, last = await together(kv, kv.atomically(hang, timeout=1), charge("b"))
     assert (type(hung), last, await values(kv, "credit", "a")) == (kvclient.DeadlineExceeded, 99, [99, None])
 
 
@@ -453,7 +453,7 @@ async def test_a_call_whose_other_key_keeps_changing_does_not_hold_up_the_others
     writes = []
     async with kvclient.connect() as other:
         await other.put("restless", 0)
-        assert (await together(kv, pay("a"), kv.atomically(unlucky, timeout=1), pay("b")))[::2] == [99, 98]
+        assert (await together(kv, charge("a"), kv.atomically(unlucky, timeout=1), charge("b")))[::2] == [99, 98]
         await asyncio.gather(*writes)
 
 
@@ -469,7 +469,7 @@ async def test_a_history_has_each_call_of_a_batch_and_finds_no_violation(sim, kv
     with kvnode.History() as history:
         history.record(kv)
         looks = [lambda tx: tx.get("credit"), lambda tx: tx.get_many(["credit", "token"])]
-        await together(kv, *map(pay, "abc"), move, move, move, *looks, debit)
+        await together(kv, *map(charge, "abc"), move, move, move, *looks, debit)
         assert await commits(kv, *"abc") == 1
         assert await values(kv, "credit", "token") == [93, 1]
     history.check().assert_passed(allow_anomalies=False)
