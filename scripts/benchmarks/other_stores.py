@@ -169,7 +169,7 @@ async def kvnode_client(addresses: list[str], consistency: Consistency) -> Async
     """Connect to the kvnode nodes at `addresses`."""
     async with kvclient.connect(addresses, timeout=10) as kv:
         store = kv.store("default", consistency=consistency)
-        blocking = partial(kvclient.sync.connect, addresses, timeout=10)
+        blocking = partial(kvclient.sync.connect, addresses, timeout=10, consistency="eventual")
         strong = partial(blocking, consistency="strong")
         yield Calls(store.put, store.get, partial(kvnode_client, addresses, consistency), store, blocking, strong)
 
@@ -431,10 +431,10 @@ _NATS = {
 }
 
 PEERS: Mapping[str, Peer] = {
+    "kvnode": Peer("kvnode, strong", "synced on 2 of 3", "the latest value", kvnode),
     "kvnode-eventual": Peer(
         "kvnode, eventual reads", "synced on 2 of 3", "one replica's value", partial(kvnode, consistency="eventual")
     ),
-    "kvnode": Peer("kvnode, strong", "synced on 2 of 3", "the latest value", kvnode),
     "kvnode-w1": Peer(
         "kvnode, w = 1", "synced on 1 of 3", "one replica's value", partial(kvnode, consistency="eventual", w=1)
     ),

@@ -145,8 +145,8 @@ class _Etcd(_CompareAndSwap):
 
 
 TABLES: Mapping[str, Callable[[Calls], Table]] = {
-    "kvnode-eventual": partial(KvnodeTable, may_be_stale=True),
     "kvnode": KvnodeTable,
+    "kvnode-eventual": partial(KvnodeTable, may_be_stale=True),
     "kvnode-w1": partial(KvnodeTable, may_be_stale=True),
     "postgres": _Postgres,
     "postgres-merged": _Postgres,
