@@ -153,8 +153,7 @@ class AimedWorkload:
                 self.log.ok(index)
 
     async def _delete_prefix(self, store: Store, key: str, level: Level) -> None:
-        mode = "strong" if level == "strong" else "eventual"  # the default listing asks one replica in any store
-        with self.log.calling(_WRITER, "delete", dict.fromkeys(_under_prefix(key)), level, mode=mode) as indexes:
+        with self.log.calling(_WRITER, "delete", dict.fromkeys(_under_prefix(key)), level) as indexes:
             self._by_prefix.update(indexes)
             await store.delete_prefix(key[:-1], timeout=self._timeout_s, **self._options[level])
             for index in indexes:
