@@ -38,7 +38,7 @@ from kvnode.tools.admin import output
 from kvnode.util import files
 from kvnode.util.sanitize import sanitize_line
 from scripts.harness.call_log import CallLog
-from scripts.harness.chaos import cluster, convergence, disks, perseus, report, run, schedule, verdict
+from scripts.harness.chaos import cluster, convergence, disks, gc_pauses, perseus, report, run, schedule, verdict
 from scripts.harness.chaos.nemeses.registry import NEMESES
 
 HEADERS = ("fault", "ok", "failed", "unknown", "p50 ms", "p99 ms", "longest gap s", "longest strong gap s")
@@ -155,7 +155,8 @@ def _run(
         log(f"seed {plan.seed}: {nodes} nodes, w = {w}, {len(plan.windows)} fault windows, about {plan.seconds:.0f} s")
         recorder = CallLog(time.monotonic, chaos_cluster.replicas, out, w_is_majority=chaos_cluster.w_is_majority)
         try:
-            asyncio.run(run.run(chaos_cluster, run_log, recorder, clients, log))
+            with gc_pauses.kept_short():
+                asyncio.run(run.run(chaos_cluster, run_log, recorder, clients, log))
         finally:  # a dead node can end the run before its verdict
             for node_exit in chaos_cluster.unexpected_exits():
                 log(sanitize_line(f"unexpected exit: {node_exit.message}"))
