@@ -2,7 +2,16 @@
 
 import gc
 
+import pytest
+
 from scripts.harness.chaos import gc_pauses
+
+
+@pytest.fixture(autouse=True)
+def freeze_again():
+    """Restore the freeze of `conftest.py`, which the end of a run undoes."""
+    yield
+    gc.freeze()
 
 
 def is_visited(history):
