@@ -1,4 +1,4 @@
-"""Keep the garbage collector from pausing the clients of a chaos run.
+"""Keep the garbage collector's pauses short during a chaos run.
 
 The clients share a process with their history. After ten minutes, a full collection of it takes about as long as a
 call's timeout, and the verdict would blame the cluster for the calls that fail meanwhile.
